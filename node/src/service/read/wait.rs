@@ -2,7 +2,7 @@
 //! this node lags.
 //!
 //! Sending each record to each of a thousand readers would fill the port's threads, and records
-//! would queue. So each wake-up adds a fixed cost to the port's *backlog*, which drains in real
+//! would queue. So each wake-up adds a fixed [`Cost`] to the port's *backlog*, which drains in real
 //! time. A reader's turn comes one backlog after its last item, and it then gets all new records
 //! at once. A reader that has been idle for that long, or is alone on its source, does not wait.
 
@@ -20,12 +20,24 @@ use crate::context::readers::{Counted, Headcount};
 
 /// The longest time without an item for a reader, unless its port sets another.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
-/// The cost of a wake-up over QUIC: about twice the time of a thread that it takes.
-pub(crate) const QUIC_TURN: Duration = Duration::from_micros(80);
-/// The cost of a wake-up over TCP, where the kernel handles packets and acknowledgements.
-pub(crate) const TCP_TURN: Duration = Duration::from_micros(35);
-/// This many wake-ups in a port's backlog delay nobody.
-const FREE_TURNS: u32 = 128;
+/// Over QUIC, the node itself handles each packet and acknowledgement, and sends each frame.
+pub(crate) const QUIC_TURN: Cost =
+    Cost { wake_up: Duration::from_micros(60), frame: Duration::from_micros(7), max: Duration::from_micros(220) };
+/// Over TCP, a turn is one write.
+pub(crate) const TCP_TURN: Cost =
+    Cost { wake_up: Duration::from_micros(35), frame: Duration::ZERO, max: Duration::from_micros(35) };
+/// The backlog that this many readers can cause delays nobody.
+const FREE_READERS: u32 = 128;
+
+/// The time that one reader's turn adds to a thread's backlog. It exceeds the time of the work,
+/// which leaves room for appends.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Cost {
+    wake_up: Duration,
+    frame: Duration,
+    /// The longest backlog for each reader of the port.
+    max: Duration,
+}
 
 /// One reader's wait for new records.
 #[derive(Debug)]
@@ -65,13 +77,19 @@ impl Wait {
     pub(crate) async fn next(&self, source: &mut impl Source, max_bytes: usize) -> FeedItem {
         let sent = Instant::now();
         let read = async {
+            let mut turns: Option<&Turns> = None;
             loop {
                 if let Some(item) = source.read(max_bytes).await? {
+                    if let (Some(turns), FeedItem::Frames(frames)) = (turns, &item) {
+                        turns.add(Instant::now(), turns.cost.frame * frames.len() as u32);
+                    }
                     return Ok(item);
                 }
+
                 source.changed().await?;
                 if source.is_shared() {
                     self.turn(sent).await;
+                    turns = self.client.as_ref().map(|client| &*client.turns);
                 }
             }
         };
@@ -116,25 +134,31 @@ impl Wait {
 /// The turns of the live readers of one port.
 #[derive(Debug)]
 pub(crate) struct Turns {
-    cost: Duration,
+    cost: Cost,
+    threads: u32,
     readers: Headcount,
     /// When the backlog will have drained.
     drained: Mutex<Instant>,
 }
 
 impl Turns {
-    pub(crate) fn new(cost: Duration, threads: usize) -> Arc<Turns> {
-        let cost = cost / threads.max(1) as u32;
-        Arc::new(Turns { cost, readers: Headcount::default(), drained: Mutex::new(Instant::now()) })
+    pub(crate) fn new(cost: Cost, threads: usize) -> Arc<Turns> {
+        let threads = threads.max(1) as u32;
+        Arc::new(Turns { cost, threads, readers: Headcount::default(), drained: Mutex::new(Instant::now()) })
     }
 
     /// Adds a wake-up to the backlog. Returns the least time between two items for one reader.
     fn take(&self, now: Instant) -> Duration {
-        let round = self.cost * self.readers.count() as u32;
+        self.add(now, self.cost.wake_up).saturating_sub(self.cost.max * FREE_READERS / self.threads)
+    }
+
+    /// Adds `cost` to the backlog, and returns the backlog.
+    fn add(&self, now: Instant, cost: Duration) -> Duration {
+        let longest = self.cost.max * self.readers.count() as u32 / self.threads;
         let mut drained = lock(&self.drained);
-        let backlog = (drained.saturating_duration_since(now) + self.cost).min(round);
+        let backlog = (drained.saturating_duration_since(now) + cost / self.threads).min(longest);
         *drained = now + backlog;
-        backlog.saturating_sub(self.cost * FREE_TURNS)
+        backlog
     }
 }
 
@@ -148,12 +172,12 @@ mod tests {
         let now = Instant::now();
         let longest_pause = |now| (0..5000).map(|_| turns.take(now)).max();
 
-        let mut readers = vec![turns.readers.enter(); FREE_TURNS as usize];
+        let mut readers = vec![turns.readers.enter(); FREE_READERS as usize];
         assert_eq!(longest_pause(now), Some(Duration::ZERO));
 
         readers.resize(1000, turns.readers.enter());
-        assert_eq!(longest_pause(now), Some(QUIC_TURN * (1000 - FREE_TURNS)));
-        assert_eq!(turns.take(now + QUIC_TURN * 1000), Duration::ZERO);
+        assert_eq!(longest_pause(now), Some(QUIC_TURN.max * (1000 - FREE_READERS)));
+        assert_eq!(turns.take(now + QUIC_TURN.max * 1000), Duration::ZERO);
     }
 
     /// A source that is woken again and again without a record.
