@@ -31,6 +31,15 @@ impl ChunkBuffer {
         ChunkBuffer { shares_buffer: true, ..ChunkBuffer::default() }
     }
 
+    /// A buffer for one write of `bytes` bytes. A small write needs only one allocation.
+    #[cfg(feature = "peer")]
+    pub(crate) fn for_write(bytes: usize) -> ChunkBuffer {
+        if bytes * 2 >= WRITE_CHUNK_BYTES {
+            return ChunkBuffer::default();
+        }
+        ChunkBuffer { small: BytesMut::with_capacity(bytes), ..ChunkBuffer::sharing() }
+    }
+
     pub(crate) fn push(&mut self, bytes: &Bytes) {
         if bytes.len() < COPY_BELOW_BYTES {
             return self.push_copy(bytes);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::Frame;
-use graven_protocol::feed::ItemHead;
+use graven_protocol::feed::{ITEM_BYTES, ItemHead};
 use graven_protocol::{MAX_MESSAGE_BYTES, Outcome};
 
 use super::flow_control::LongPathWindow;
@@ -121,7 +121,7 @@ pub(super) async fn fail(mut failure: Failure, send: &mut quinn::SendStream) -> 
 /// Encodes log entries for a subscribe stream, each after an item header. Large bodies are not
 /// copied, and keep referring to the memory-mapped segment.
 pub(super) fn frame_items(frames: &[Frame]) -> Vec<Bytes> {
-    let mut buffer = ChunkBuffer::default();
+    let mut buffer = ChunkBuffer::for_write(frames.iter().map(|frame| ITEM_BYTES + frame.encoded_len()).sum());
     for frame in frames {
         buffer.push_copy(&ItemHead::Frame { len: frame.encoded_len() }.encode());
         buffer.push(frame.head());

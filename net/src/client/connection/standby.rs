@@ -37,6 +37,7 @@ pub(crate) struct Standby {
 struct State {
     /// When to dial the standby connection. `None` unless exactly one node is connected.
     due: Option<Instant>,
+    is_connected: bool,
     suspicions_left: u32,
     /// When the last liveness probe was sent. Concurrent requests share one probe instead of each
     /// sending their own.
@@ -50,6 +51,7 @@ impl Standby {
     pub(crate) fn update(&self, links: usize) -> bool {
         let mut state = lock(&self.state);
         let now = Instant::now();
+        state.is_connected = links > 1;
         if links != 1 {
             state.due = None;
         } else if state.due.is_none() {
@@ -91,7 +93,8 @@ impl ConnectionPool {
     /// that node's answer. Never resolves.
     pub(crate) async fn watch_after(&self, delay: Duration, link: &Link) {
         if !delay.is_zero() {
-            sleep(delay).await;
+            // With a standby connection there is nothing to probe for.
+            sleep(if lock(&self.standby.state).is_connected { IDLE_INTERVAL } else { delay }).await;
         }
         loop {
             sleep(link.slack()).await;
