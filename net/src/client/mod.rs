@@ -209,8 +209,7 @@ impl Client {
         let sessions = Arc::new(Sessions::default());
         let (lease_jobs, jobs) = mpsc::unbounded_channel();
 
-        // Unlike the client's other tasks, the lease task outlives the client, because it must
-        // still end the client's leases.
+        // Unlike the client's other tasks, the lease task is not aborted: it ends with its channel.
         task::spawn(locks::lease::renew_leases(pool.clone(), jobs));
         let tasks = [
             task::spawn(pool.clone().maintain()).abort_handle(),

@@ -506,7 +506,8 @@ impl NamedStream {
             let _ = self.shared.id.set(id);
         }
 
-        let mut opening = Some(opening);
+        // A conditional append is ordered by its turn, so it must not hold up plain ones.
+        let mut opening = Some(opening).filter(|_| is_new || turn.is_none());
         let appended = async {
             let append = self.addressed(id, batch, options)?;
             let answer = match turn {

@@ -72,7 +72,7 @@ impl Turn {
     pub(crate) async fn submit(self, inner: &Inner, mut append: Append) -> Result<Answer, Failure> {
         let conditions = Conditions::of(append.options, append.stream.as_ref());
         inner.check_meta(&append.batch, conditions).await?;
-        let place = inner.conditional.sessions.line_up(1).await;
+        let place = inner.conditional.sessions.line_up_within(inner.pool.timeout).await;
         inner.pool.check_deadline()?;
 
         let idle = inner.conditional.idle.clone();

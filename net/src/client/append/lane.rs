@@ -87,6 +87,7 @@ impl Lane {
             let session = lock(&self.0).session.clone();
             if let Some(session) = session {
                 note_progress(session.progress());
+                inner.pool.check_deadline()?;
                 inner.check_meta(&append.batch, conditions).await?;
                 if let Ok(must_announce) = session.push(&mut append.batch, conditions, waiter).await {
                     if must_announce {

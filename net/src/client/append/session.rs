@@ -15,6 +15,8 @@
 //! - a refusal ends the session of an appender. Groups with a [`Waiter`] belong to separate calls,
 //!   so those behind a refused one move to a new session instead.
 
+mod separate_calls;
+
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -64,6 +66,7 @@ struct State {
     next_unsent: usize,
     /// Whether the session is already in the sending task's queue, so that it is not queued twice.
     queued: bool,
+    /// When the session was opened, or last got an answer.
     progress: Instant,
     failure: Option<Failure>,
     /// The first permanently refused append. Its failure is held back until all earlier appends are
@@ -141,6 +144,8 @@ pub(crate) type Waiter = oneshot::Sender<Result<Ack, Failure>>;
 #[derive(Debug)]
 struct InFlight {
     group: Group,
+    /// The last progress of the append's call before it entered the session.
+    since: Instant,
     sent: bool,
     /// Whether any stream has carried this group. Until then, its sequence number may change.
     was_written: bool,
@@ -169,8 +174,8 @@ pub(crate) enum Verdict {
     NotLeader(LeaderView),
     /// Abandon the stream, and resend all unanswered appends in order on a new one.
     Resend,
-    /// Open a new session, because the cluster has expired this idle one, or has refused one
-    /// call's append ahead of those of other calls.
+    /// Open a new session, because the cluster has expired this idle one, or because one call's
+    /// append has failed ahead of those of other calls.
     Renew,
 }
 
@@ -268,8 +273,15 @@ impl Session {
         // Computes and caches the checksum here, to keep that work off the sending task, which all
         // sessions share.
         let _ = group.crc();
-        let flight =
-            InFlight { group, sent: false, was_written: false, maybe_stored: false, ack: None, waiter: waiter.take() };
+        let flight = InFlight {
+            group,
+            since: calls::progress(),
+            sent: false,
+            was_written: false,
+            maybe_stored: false,
+            ack: None,
+            waiter: waiter.take(),
+        };
         Ok(Some(state.enqueue(flight)))
     }
 
@@ -347,7 +359,11 @@ impl Session {
                     failure.outcome = Outcome::Unknown;
                 }
 
-                state.in_flight.range_mut(at..).for_each(|flight| flight.sent = false);
+                // After an unknown outcome, the later appends may be stored too.
+                let is_unknown = failure.outcome == Outcome::Unknown;
+                for flight in state.in_flight.range_mut(at..) {
+                    flight.maybe_stored |= std::mem::take(&mut flight.sent) && is_unknown;
+                }
                 let verdict = state.reject(sequence, failure);
                 drop(state);
                 self.wake();
@@ -374,39 +390,46 @@ impl Session {
         state.queued
     }
 
-    /// Fails the session if appends are in flight and none was acknowledged within `timeout`.
-    pub(crate) fn expire(&self, now: Instant, timeout: Duration, last_error: impl FnOnce() -> String) {
+    /// Fails appends if the oldest one has made no progress for `timeout`.
+    pub(crate) fn expire(&self, now: Instant, timeout: Duration, last_error: impl FnOnce() -> String) -> Verdict {
         let mut state = lock(&self.state);
-        let Some(oldest) = state.in_flight.front() else { return };
+        let Some(oldest) = state.in_flight.front() else { return Verdict::Continue };
 
         // Allow more time for a large append that was sent. It shows no progress until all of it
         // has reached a majority.
         let sent_bytes = if oldest.may_have_arrived() { oldest.group.body().len() } else { 0 };
         let timeout = timeout.saturating_mul(1 + (sent_bytes / BYTES_PER_TIMEOUT) as u32);
-        if now.duration_since(state.progress) < timeout {
-            return;
+        if now.duration_since(state.progress.max(oldest.since)) < timeout {
+            return Verdict::Continue;
         }
 
-        if let Some(Rejected { sequence, failure }) = state.rejected.take() {
+        let waited = timeout.as_secs_f32();
+        let sent = Failure::unknown(
+            ErrorCode::Timeout,
+            format!("append was not acknowledged within {waited} s; it may have happened"),
+        );
+        let unsent = Failure::refused(
+            ErrorCode::Unavailable,
+            format!("no leader was reached within {waited} s: {}", last_error()),
+        );
+
+        let mut verdict = Verdict::Continue;
+        if oldest.waiter.is_some() {
+            verdict = state.expire_calls(|since| now.duration_since(since) >= timeout, &sent, unsent);
+        } else if let Some(Rejected { sequence, failure }) = state.rejected.take() {
             // An append was refused, but earlier appends were never answered. Their outcome is
             // therefore unknown.
             let at = state.position(sequence).unwrap_or(0);
             state.fail(at, Failure { outcome: Outcome::Unknown, ..failure });
-            drop(state);
-            return self.wake();
+        } else if state.in_flight.iter().any(InFlight::may_have_arrived) {
+            state.fail(0, sent);
+        } else {
+            state.fail(0, unsent);
         }
 
-        let waited = timeout.as_secs_f32();
-        let failure = if state.in_flight.iter().any(InFlight::may_have_arrived) {
-            let message = format!("append was not acknowledged within {waited} s; it may have happened");
-            Failure::unknown(ErrorCode::Timeout, message)
-        } else {
-            let message = format!("no leader was reached within {waited} s: {}", last_error());
-            Failure::refused(ErrorCode::Unavailable, message)
-        };
-        state.fail(0, failure);
         drop(state);
         self.wake();
+        verdict
     }
 
     /// Fails the session and all appends in flight. The outcome becomes unknown if any of those
@@ -472,7 +495,7 @@ impl Session {
         lock(&self.state).in_flight.iter().any(|flight| flight.sent && flight.ack.is_none())
     }
 
-    /// The time from which the timeout of the appends in flight counts.
+    /// When the session was opened, or last got an answer.
     pub(crate) fn progress(&self) -> Instant {
         lock(&self.state).progress
     }
@@ -512,27 +535,10 @@ impl State {
 
     /// Adds an append. Returns whether the session must be added to the sending task's queue.
     fn enqueue(&mut self, flight: InFlight) -> bool {
-        if self.in_flight.is_empty() {
-            self.progress = self.progress.max(calls::progress());
-        }
         self.next_sequence += 1;
         self.bytes += flight.group.body().len();
         self.in_flight.push_back(flight);
         !std::mem::replace(&mut self.queued, true)
-    }
-
-    /// Removes the appends of cancelled calls that were never sent. Returns whether there were any.
-    fn withdraw_cancelled(&mut self) -> bool {
-        let Some(at) = self.in_flight.range(self.next_unsent..).position(InFlight::is_withdrawn) else { return false };
-
-        // Appends are written in order, so no node has seen the sequence numbers from `first` on.
-        let first = self.next_unsent + at;
-        let mut unsent = self.in_flight.split_off(first);
-        self.next_sequence -= unsent.len() as u64;
-        unsent.retain(|flight| !flight.is_withdrawn());
-        self.in_flight.append(&mut unsent);
-        self.renumber_from(first);
-        true
     }
 
     /// Gives `in_flight[first..]` the session's id and its next sequence numbers.
@@ -596,38 +602,6 @@ impl State {
             return self.refuse_first(failure);
         }
         self.fail(0, failure);
-        Verdict::Continue
-    }
-
-    /// Refuses the oldest append, and lets the appends of other calls continue. None of those was
-    /// stored, because a node stores a session's appends in order.
-    fn refuse_first(&mut self, failure: Failure) -> Verdict {
-        let first = &self.in_flight[0];
-        let stream = first.group.header().fence;
-        let concerns_stream = matches!(failure.code, ErrorCode::NotFound | ErrorCode::Closed | ErrorCode::Forbidden);
-        // A sequence number can be used again only if no other attempt with it may still arrive.
-        let keeps_session = self.in_flight.len() == 1 && !first.maybe_stored && is_log_condition(failure.code);
-
-        for (position, flight) in std::mem::take(&mut self.in_flight).into_iter().enumerate() {
-            if position > 0 && !(concerns_stream && flight.group.header().fence == stream) {
-                self.in_flight.push_back(InFlight { sent: false, maybe_stored: false, ..flight });
-            } else if let Some(waiter) = flight.waiter {
-                self.bytes -= flight.group.body().len();
-                let _ = waiter.send(Err(failure.clone()));
-            }
-        }
-        self.rejected = None;
-        self.next_unsent = 0;
-        self.renewals = 0;
-
-        if keeps_session {
-            self.next_sequence -= 1;
-        } else if self.in_flight.is_empty() {
-            self.failure = Some(failure);
-        } else {
-            self.renewing = true;
-            return Verdict::Renew;
-        }
         Verdict::Continue
     }
 

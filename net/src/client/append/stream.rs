@@ -62,6 +62,8 @@ impl Sessions {
     }
 
     pub(crate) fn remove(&self, session: &Session) {
+        // If a late renewal adds the session again, the next `add` discards it.
+        session.finish();
         lock(&self.by_id).remove(&session.id());
     }
 
@@ -90,6 +92,11 @@ impl Sessions {
         let mut ready = lock(&self.unsent);
         ready.clear();
         ready.extend(lock(&self.by_id).values().filter(|session| session.rewind()).cloned());
+    }
+
+    fn queue_renewal(&self, session: &Arc<Session>) {
+        lock(&self.expired).push(session.clone());
+        self.has_expired.notify_one();
     }
 
     fn renew(&self, session: &Arc<Session>, id: u64) {
@@ -153,6 +160,13 @@ async fn renew_expired(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
         match pool.ask_leader(&Request::OpenSession).await {
             Ok(Response::SessionOpened { session: id }) => sessions.renew(&session, id),
             Ok(other) => session.abort(unexpected(&other)),
+            // Each waiting append has a deadline of its own.
+            Err(Failure { code: ErrorCode::Unavailable | ErrorCode::Timeout, .. })
+                if session.in_flight() > 0 && pool.fatal_leader_failure().is_none() =>
+            {
+                pool.pause().await;
+                sessions.queue_renewal(&session);
+            }
             Err(failure) => session.abort(Failure { outcome: Outcome::Refused, ..failure }),
         }
     }
@@ -166,7 +180,11 @@ async fn expire_unanswered(pool: &ConnectionPool, sessions: &Sessions) {
             sessions.in_flight.notified().await;
         }
         let now = Instant::now();
-        open.iter().for_each(|session| session.expire(now, pool.timeout, || pool.connection_errors()));
+        for session in &open {
+            if session.expire(now, pool.timeout, || pool.connection_errors()) == Verdict::Renew {
+                sessions.queue_renewal(session);
+            }
+        }
         tokio::time::sleep(pool.timeout / EXPIRE_CHECKS).await;
     }
 }
@@ -389,10 +407,7 @@ fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
             Verdict::NotLeader(view) => end = Some(End::NotLeader(view)),
             Verdict::Resend if end.is_none() => end = Some(End::Resend),
             Verdict::Resend => {}
-            Verdict::Renew => {
-                lock(&sessions.expired).extend(by_id.get(&session).cloned());
-                sessions.has_expired.notify_one();
-            }
+            Verdict::Renew => sessions.queue_renewal(&by_id[&session]),
         }
     }
     end

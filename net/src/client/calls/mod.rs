@@ -29,7 +29,14 @@ const REQUESTS_MAX: usize = 176;
 const PROGRAM_CALLS_MAX: usize = 256;
 
 tokio::task_local! {
-    static PROGRESS: Cell<Instant>;
+    static PROGRESS: Cell<Progress>;
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Progress {
+    began: Instant,
+    /// The last answer to this call, or to one ahead of it in a queue.
+    answered: Option<Instant>,
 }
 
 /// The budget that a request uses.
@@ -60,12 +67,15 @@ impl Default for Budgets {
 
 /// When the current call began, got its last answer, or saw its queue move. Outside a call, now.
 pub(crate) fn progress() -> Instant {
-    PROGRESS.try_with(Cell::get).unwrap_or_else(|_| Instant::now())
+    let Ok(Progress { began, answered }) = PROGRESS.try_with(Cell::get) else { return Instant::now() };
+    answered.unwrap_or(began).max(began)
 }
 
-/// Counts the current call's timeout from `at`, unless it has made progress since.
+/// Counts the current call's timeout from an answer that came `at` that time,
+/// unless it has made progress since.
 pub(crate) fn note_progress(at: Instant) {
-    let _ = PROGRESS.try_with(|progress| progress.set(progress.get().max(at)));
+    let _ =
+        PROGRESS.try_with(|progress| progress.update(|own| Progress { answered: own.answered.max(Some(at)), ..own }));
 }
 
 /// Counts `result` as progress of the current call, if it is the cluster's answer.
@@ -75,9 +85,9 @@ pub(crate) fn note_answer<T>(result: &Result<T, Failure>) {
     }
 }
 
-/// Runs `work` as a call whose timeout counts from `progress`. Only for the client's own tasks.
-pub(crate) fn as_call<F: Future>(progress: Instant, work: F) -> impl Future<Output = F::Output> {
-    PROGRESS.scope(Cell::new(progress), work)
+/// Runs `work` as a call whose timeout counts from `began`. Only for the client's own tasks.
+pub(crate) fn as_call<F: Future>(began: Instant, work: F) -> impl Future<Output = F::Output> {
+    PROGRESS.scope(Cell::new(Progress { began, answered: None }), work)
 }
 
 impl ConnectionPool {
@@ -111,14 +121,14 @@ impl ConnectionPool {
     ) -> BoxFuture<'_, Result<T, Failure>> {
         Box::pin(async move {
             let turn = match budget {
-                Budget::Short => Some(self.budgets.short.line_up(1)),
-                Budget::Program => Some(self.budgets.program.line_up(1)),
+                Budget::Short => Some(self.budgets.short.line_up_within(self.timeout)),
+                Budget::Program => Some(self.budgets.program.line_up_within(self.timeout)),
                 Budget::Urgent | Budget::Waiting => None,
             };
 
             let pool = self.clone();
             let queued = async move {
-                let _place = if let Some(turn) = turn { Some(turn.await) } else { None };
+                let _place = if let Some(turn) = turn { turn.await } else { None };
                 pool.check_deadline()?;
                 let result = send.await;
                 note_answer(&result);

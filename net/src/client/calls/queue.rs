@@ -1,21 +1,23 @@
 //! A fair queue of calls, which passes progress on.
 //!
-//! A wait needs no timer. The calls ahead began earlier, so each ends by the waiter's deadline,
-//! unless it makes progress; and then the waiter's deadline moves too.
+//! A call's first queue needs no timer. The calls ahead began earlier, so each ends by the waiter's
+//! deadline, unless it gets an answer; and then the waiter's deadline moves too.
 
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
-use super::{PROGRESS, note_progress};
+use super::{PROGRESS, note_progress, progress};
 use crate::lock::lock;
 
 #[derive(Debug)]
 pub(crate) struct Queue {
     places: Arc<Semaphore>,
-    /// The latest progress of any call that has left its place.
+    /// The latest answer to any call that has left its place.
     progress: Mutex<Instant>,
 }
 
@@ -50,6 +52,26 @@ impl Queue {
         }
     }
 
+    /// Like [`Queue::line_up`], for a call that may be older than those ahead of it. `None` once it
+    /// has made no progress for `timeout`.
+    pub(crate) fn line_up_within(
+        self: &Arc<Queue>,
+        timeout: Duration,
+    ) -> impl Future<Output = Option<Place>> + Send + use<> {
+        let turn = self.line_up(1);
+        let queue = self.clone();
+        async move {
+            let mut turn = pin!(turn);
+            while progress().elapsed() < timeout {
+                match timeout_at(progress() + timeout, &mut turn).await {
+                    Ok(place) => return Some(place),
+                    Err(_) => note_progress(*lock(&queue.progress)),
+                }
+            }
+            None
+        }
+    }
+
     /// Whether a call would get a place at once.
     pub(crate) fn has_room(&self) -> bool {
         self.places.available_permits() > 0
@@ -60,16 +82,14 @@ impl Drop for Place {
     fn drop(&mut self) {
         let _ = PROGRESS.try_with(|own| {
             let mut progress = lock(&self.queue.progress);
-            *progress = own.get().max(*progress);
+            *progress = own.get().answered.unwrap_or(*progress).max(*progress);
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use super::super::{as_call, progress};
+    use super::super::as_call;
     use super::*;
 
     #[tokio::test]
@@ -89,5 +109,16 @@ mod tests {
             note_progress(later);
         });
         assert_eq!(tokio::join!(waiter, holder).0, later);
+    }
+
+    #[tokio::test]
+    async fn a_newer_call_without_an_answer_extends_no_deadline() {
+        let queue = Queue::new(1);
+        let began = Instant::now();
+        as_call(began + Duration::from_secs(3600), async { drop(queue.line_up(1).await) }).await;
+
+        let _ahead = queue.line_up(1).await;
+        let waiter = as_call(began, queue.line_up_within(Duration::from_millis(20)));
+        assert!(matches!(timeout_at(began + Duration::from_secs(60), waiter).await, Ok(None)));
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use self::lease::{Lease, LeaseJob, since_boot};
 use super::calls::queue::Place;
-use super::calls::{Budget, note_progress};
+use super::calls::{Budget, as_call};
 use super::keys::If;
 use super::{AppendOptions, Client, Inner, RequestError, unexpected};
 
@@ -300,8 +300,8 @@ impl Session {
         let answered = async {
             loop {
                 // A claim waits for as long as its session lives, so each request has a full timeout.
-                note_progress(Instant::now());
-                match self.handle.inner.pool.ask_leader_on(budget, request.clone()).await {
+                let asked = self.handle.inner.pool.ask_leader_on(budget, request.clone());
+                match as_call(Instant::now(), asked).await {
                     Ok(Response::LockClaimed { fence }) => return Ok(fence),
                     Ok(other) => return Err(unexpected(&other)),
                     // Retrying is safe: nodes recognise a repeated claim by its sequence number.

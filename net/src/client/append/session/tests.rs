@@ -95,3 +95,20 @@ fn a_cancelled_append_is_withdrawn_unless_it_was_sent() {
     session.on_answer(2, Ok(ack(11)));
     assert_eq!(kept.try_recv(), Ok(Ok(ack(11))));
 }
+
+#[tokio::test]
+async fn an_unsent_append_outlasts_the_timeout_of_an_older_one() {
+    let session = Session::new(7, 1 << 20);
+    let timeout = Duration::from_secs(10);
+    let mut old = call(&session);
+    send(&session);
+    let later = Instant::now() + timeout;
+    let [mut young] = calls::as_call(later, async { [call(&session)] }).await;
+
+    assert_eq!(session.expire(later, timeout, String::new), Verdict::Renew);
+    assert_eq!(old.try_recv().unwrap().unwrap_err().outcome, Outcome::Unknown);
+    assert!(young.try_recv().is_err());
+
+    assert_eq!(session.expire(later + timeout, timeout, String::new), Verdict::Continue);
+    assert_eq!(young.try_recv().unwrap().unwrap_err().outcome, Outcome::Refused);
+}
