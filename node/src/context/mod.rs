@@ -54,6 +54,7 @@ use self::log_front::Front;
 use self::longest_turn::LongestTurn;
 use self::machine_health::MachineHealth;
 use self::pending_events::PendingEvents;
+use self::readers::Headcount;
 use self::recent_elections::RecentElections;
 pub(crate) use self::replicated_log::ReplicatedLog;
 use self::snapshot_readers::SnapshotReaders;
@@ -209,6 +210,7 @@ impl BucketState {
 pub(crate) struct KeysState {
     /// Highest revision of the key-value table that is visible to readers of this node.
     pub(crate) revision: watch::Receiver<u64>,
+    pub(crate) watchers: Headcount,
     /// A cache of the page of key changes that was read last. The cache key is the revision after
     /// which the page starts. Most watchers ask for the same page.
     pub(crate) last_changes: LastAnswer<u64, Result<Arc<KeyPage>, Failure>>,

@@ -50,7 +50,7 @@ pub(crate) enum Lag {
     None,
     /// Another member has more records.
     Behind,
-    /// No other member answers.
+    /// The members that answer are no majority.
     Isolated,
 }
 

@@ -133,10 +133,13 @@ fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -
 async fn changes(context: &NodeContext, wait: &Wait, prefix: String, after: u64) -> Result<KeyPage, Failure> {
     let sent = Instant::now();
     let mut revision = context.keys.revision.clone();
+    let _watching = context.keys.watchers.enter();
+    let is_at_end = *revision.borrow() <= after;
     let has_changes = wait.until(sent + HEARTBEAT, revision.wait_for(|revision| *revision > after)).await?.is_some();
-    if has_changes {
+    if has_changes && is_at_end && context.keys.watchers.count() > 1 {
         wait.turn(sent).await;
     }
+
     // A watch also ends on a node that lacks only keys, which the check for lag does not compare.
     wait.unless_lagging(check_up_to_date(&context.log)).await??;
 

@@ -128,7 +128,11 @@ impl OpenedNode {
             clients,
             archive: Arc::default(),
             bucket,
-            keys: KeysState { revision: published.keys_revision, last_changes: LastAnswer::default() },
+            keys: KeysState {
+                revision: published.keys_revision,
+                watchers: Default::default(),
+                last_changes: LastAnswer::default(),
+            },
             lock_changes: published.lock_changes,
             machine_health: Arc::default(),
             pending_events: Arc::default(),

@@ -356,7 +356,7 @@ impl Gaps {
 
 impl ReadBounds {
     fn is_unbounded(&self) -> bool {
-        self.since_ms == 0 && self.until.is_none() && self.until_ms.is_none() && self.left == u64::MAX
+        self.until.is_none() && self.until_ms.is_none() && self.left == u64::MAX
     }
 
     /// Returns whether a record is within the read's limits, and if so, counts the record against
@@ -515,6 +515,7 @@ impl RangeBody {
             each_record(frames, 0, |record| format.write(record, selection, &mut events)).ok().map(|_| events)
         };
         if self.endless.is_some()
+            && frames.first().is_some_and(|first| first.header().timestamp_ms >= limits.since_ms)
             && format.preview() == Preview::WHOLE
             && let Some(events) = feed.shared_text(position.next, selection, &encode_all)
         {

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use graven_net::tls::Access;
-use graven_node::handle::{BudgetCharge, Partition, Reading, StreamReads, Wait};
+use graven_node::handle::{BudgetCharge, NodeHandle, Partition, Reading, StreamReads, Wait};
 use graven_replica::StreamOffset;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use self::fill::{FetchResponse, Outcome, PartitionKey, PartitionReader};
 use super::errors::{Code, Error};
@@ -202,7 +202,7 @@ impl Readers {
         // and be redirected again.
         let min_bytes = if read_replica.is_some() { 0 } else { min_bytes };
         let wait = self.wait.get_or_insert_with(|| session.port.node.wait());
-        answer = gather(&reads, wait, answer, min_bytes, deadline).await;
+        answer = gather(&reads, wait, &session.port.node, answer, min_bytes, deadline).await;
 
         self.write_response(to, &topics, &mut answer, is_read_committed, read_replica, now);
 
@@ -496,6 +496,7 @@ async fn find(
 async fn gather(
     reads: &StreamReads,
     wait: &Wait,
+    node: &NodeHandle,
     mut answer: FetchResponse,
     min_bytes: usize,
     deadline: Instant,
@@ -533,13 +534,17 @@ async fn gather(
                 () = bucket_answered, if awaits_bucket => {}
             }
         };
-        match wait.until(deadline, news).await {
-            Ok(Some(())) => drop(wait.until(deadline, wait.turn(began)).await),
-            Ok(None) => return answer,
-            Err(_) => {
+
+        // A consumer that a lagging leader sent away would only come back to it.
+        let leads = node.view().borrow().leader.is_some_and(|leader| leader.0 == node.identity().node);
+        let waited = if leads { Ok(timeout_at(deadline, news).await.ok()) } else { wait.until(deadline, news).await };
+        match waited {
+            Ok(Some(())) => drop(timeout_at(deadline, wait.turn(began)).await),
+            Err(_) if answer.bytes == 0 => {
                 answer.redirect();
                 return answer;
             }
+            Ok(None) | Err(_) => return answer,
         }
         answer.refresh();
     }

@@ -42,7 +42,15 @@ impl<T: 'static> Reading<T> {
         T: Send,
     {
         let permits = Arc::clone(permits);
-        Reading(task::spawn(async move { with_permit(&permits, read).await }))
+        Reading::of(async move { with_permit(&permits, read).await })
+    }
+
+    /// Runs `read` in a task, so that it goes on while its reader gets a heartbeat.
+    pub(crate) fn of(read: impl Future<Output = Result<T, Failure>> + Send + 'static) -> Reading<T>
+    where
+        T: Send,
+    {
+        Reading(task::spawn(read))
     }
 
     /// Waits for the result. Cancel safe, but must not be called again after it has returned.

@@ -7,13 +7,13 @@
 //! | other members | live reads |
 //! |---|---|
 //! | one has more records | end |
-//! | none answers | end, because only the client can reach other nodes |
-//! | answer, and have no more | continue, because no node has newer records |
+//! | too few for a majority answer | end, because only the client can reach other nodes |
+//! | a majority answers, and has no more | continue, because no node has newer records |
 //!
 //! That takes seconds. A second task therefore watches this node's own disk: see [`hangs_alone`].
 //!
 //! A client that reconnects during the same outage has found no better node. If another member has
-//! more records, such a client may stay for [`RECONNECT_GRACE`]. If no member answers, it may stay
+//! more records, such a client may stay for [`RECONNECT_GRACE`]. Without a majority, it may stay
 //! until the outage ends. This keeps clients from switching between nodes endlessly.
 
 use std::sync::{Arc, Weak};
@@ -53,7 +53,7 @@ async fn check_read_index(log: Weak<ReplicatedLog>) {
         let Some(log) = log.upgrade() else { return };
         // An outage must also be seen to end after it has sent all readers away.
         if log.readers.lag.receiver_count() > 0 || log.readers.lag.borrow().lag != Lag::None {
-            let lag = lag(&log).await;
+            let Some(lag) = lag(&log).await else { continue };
             log.readers.lag.send_if_modified(|last| last.update(lag));
         }
     }
@@ -69,35 +69,47 @@ async fn check_disk(log: Weak<ReplicatedLog>) {
     }
 }
 
-async fn lag(log: &ReplicatedLog) -> Lag {
+/// `None` if a stalled disk keeps this node from catching up, although it lacks no record. It may
+/// lack keys, so the result of [`hangs_alone`] stands.
+async fn lag(log: &ReplicatedLog) -> Option<Lag> {
     if check_up_to_date(log).await.is_ok() {
-        return Lag::None;
+        return Some(Lag::None);
     }
 
-    let has_others = log.members.borrow().present().any(|member| member.id != log.local.identity.node);
-    let mut lag = if has_others { Lag::Isolated } else { Lag::None };
+    let mut reached = vec![log.local.identity.node];
     let mut others = ask_others(log);
     while let Some(other) = others.next().await {
         if other.next_offset > Some(log.view.borrow().next_offset) {
-            return Lag::Behind;
+            return Some(Lag::Behind);
         }
-        lag = Lag::None;
+        reached.extend(other.id);
     }
-    lag
+
+    let voters = voters(log);
+    reached.retain(|id| voters.contains(id));
+    if 2 * reached.len() > voters.len() { (!is_stalled(log)).then_some(Lag::None) } else { Some(Lag::Isolated) }
+}
+
+fn voters(log: &ReplicatedLog) -> Vec<u64> {
+    log.members.borrow().present().filter(|member| member.votes()).map(|member| member.id).collect()
+}
+
+fn is_stalled(log: &ReplicatedLog) -> bool {
+    stalled_ms(&log.view.borrow(), log.local.started.elapsed()) >= STALLED_MS
 }
 
 /// Whether this node's disk is stalled, while a majority is ahead of it and stays so. Members with
 /// stalled disks do not count, so that readers do not bounce between slow disks.
 async fn hangs_alone(log: &ReplicatedLog) -> bool {
     let view = *log.view.borrow();
-    let majority = log.members.borrow().present().filter(|member| member.votes()).count() / 2 + 1;
+    let majority = voters(log).len() / 2 + 1;
     let is_ahead = |other: &NodeStatus| {
         let has_more = other.commit_index.min(other.durable_index) > Some(view.readable_index);
         future::ready(has_more && other.disk_stalled_ms < Some(STALLED_MS))
     };
     let is_outrun = || async { ask_others(log).filter(is_ahead).take(majority).count().await == majority };
 
-    if stalled_ms(&view, log.local.started.elapsed()) < STALLED_MS || !is_outrun().await {
+    if !is_stalled(log) || !is_outrun().await {
         return false;
     }
     sleep(Duration::from_millis(STALLED_MS)).await;

@@ -171,7 +171,7 @@ async fn describe(
 }
 
 /// A detector for changes of the archive between two reads of a subscription.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct ArchiveWatch {
     as_of: Index,
 }

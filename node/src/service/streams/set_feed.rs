@@ -11,6 +11,7 @@ use graven_net::tls::Access;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::split_partition;
+use graven_raft::Index;
 use graven_replica::features::streams::table::Stream;
 use graven_replica::workers::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor, may_have_had_record};
 use graven_replica::{LogOffset, Replica, StreamOffset, View};
@@ -58,6 +59,10 @@ pub struct SetFeed {
     /// in `reading` has taken the cursor.
     cursor: SetCursor,
     reading: Option<Reading<FinishedRead>>,
+    /// A new listing of the streams, and the horizon that it covers.
+    listing: Option<(Reading<Vec<Joined>>, LogOffset)>,
+    /// A listing for the check of the tombstones that were removed after this index.
+    tombstones: Option<(Reading<Vec<Joined>>, Index)>,
     /// Frames that are held back until the subscriber has been told about all records that were
     /// trimmed before it could read them.
     frames: Vec<Frame>,
@@ -218,6 +223,8 @@ pub(crate) fn open<'a>(
             horizon,
             cursor: SetCursor::new(from),
             reading: None,
+            listing: None,
+            tombstones: None,
             frames: Vec::new(),
             delivered: from,
             until: request.until.map_or(LogOffset::MAX, LogOffset),
@@ -293,30 +300,44 @@ impl SetFeed {
     /// Tells `cursor` which subscribed streams have changed. Then advances `horizon`, the log
     /// offset before which `cursor` knows every append.
     async fn refresh(&mut self) -> Result<(), Failure> {
-        let (horizon, changes) = self.changes.read(|name| self.members.may_have(name));
-        match changes {
-            Some(changes) if changes.is_empty() => {}
-            Some(changes) => self.apply(changes)?,
-            None => self.list_again().await?,
+        if self.listing.is_none() {
+            let (horizon, changes) = self.changes.read(|name| self.members.may_have(name));
+            if let Some(changes) = changes {
+                self.apply(changes)?;
+                self.horizon = horizon;
+            } else {
+                self.listing = Some((self.list(Misses::FromPosition), horizon));
+            }
         }
-        self.horizon = horizon;
+
+        if let Some((listing, horizon)) = &mut self.listing {
+            let horizon = *horizon;
+            let streams = listing.result().await;
+            self.listing = None;
+            self.replace_streams(streams?);
+            self.horizon = horizon;
+        }
         self.charge()
     }
 
-    async fn list_again(&mut self) -> Result<(), Failure> {
-        // If this future is dropped, the next refresh must list the streams again.
-        let next_change = self.changes.next.take();
-        let streams = self.members.list(&self.context, Misses::FromPosition).await?;
-        self.changes.next = next_change;
-        self.partitions = partitions_of(&streams);
+    fn list(&self, misses: Misses) -> Reading<Vec<Joined>> {
+        let members = Arc::clone(&self.members);
+        let context = Arc::clone(&self.context);
+        Reading::of(async move { members.list(&context, misses).await })
+    }
 
+    fn replace_streams(&mut self, streams: Vec<Joined>) {
         let listed: HashSet<u64> = streams.iter().map(|joined| joined.stream.info.id).collect();
+        self.partitions = partitions_of(&streams);
         self.cursor.remove(|id| !listed.contains(&id));
         self.cursor.update(streams, self.horizon);
-        Ok(())
     }
 
     fn apply(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+
         let mut changed = HashMap::new();
         let mut dropped = HashSet::new();
         for Change { id, state } in changes {
@@ -414,22 +435,25 @@ impl SetFeed {
     /// Fails if, since the last call, compaction has removed a tombstone that the subscriber has
     /// not received yet.
     async fn check_tombstones(&mut self) -> Result<(), Failure> {
-        // The change counts as seen only after the check, in case this future is dropped.
-        let mut archive = self.archive.clone();
-        if let Some(as_of) = archive.take_change(&self.context)
+        if self.tombstones.is_none()
+            && let Some(as_of) = self.archive.take_change(&self.context)
             && self.delivered < self.context.storage.records.list().front().min(self.until)
         {
-            for Joined { stream, min_offset, .. } in self.members.list(&self.context, Misses::Nothing).await? {
-                if let Some(removals) = stream.removals().filter(|removals| removals.tombstones_as_of > as_of)
-                    && removals.in_log.tombstones_end > self.delivered.0
-                    && removals.in_stream.tombstones_end > min_offset.0
-                {
-                    return Err(removals.in_log.missed_tombstone());
-                }
+            self.tombstones = Some((self.list(Misses::Nothing), as_of));
+        }
+        let Some((listing, as_of)) = &mut self.tombstones else { return Ok(()) };
+        let as_of = *as_of;
+        let streams = listing.result().await;
+        self.tombstones = None;
+
+        for Joined { stream, min_offset, .. } in streams? {
+            let Some(removals) = stream.removals().filter(|removals| removals.tombstones_as_of > as_of) else {
+                continue;
+            };
+            if removals.in_log.tombstones_end > self.delivered.0 && removals.in_stream.tombstones_end > min_offset.0 {
+                return Err(removals.in_log.missed_tombstone());
             }
         }
-
-        self.archive = archive;
         Ok(())
     }
 }
@@ -481,7 +505,7 @@ impl Shareable for SetFeed {
         let view = *self.view.borrow();
         let is_in_log = !view.diverged && self.delivered >= LogOffset(view.first_offset);
         let is_idle = self.delivered == self.horizon && self.cursor.pending() == 0 && !self.cursor.has_losses();
-        is_in_log && is_idle && self.until == LogOffset::MAX
+        is_in_log && is_idle && self.listing.is_none() && self.tombstones.is_none() && self.until == LogOffset::MAX
     }
 
     fn bookmark(&self) -> Option<Bookmark> {
