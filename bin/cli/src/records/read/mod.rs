@@ -555,6 +555,7 @@ async fn stream(
     global: &Global,
 ) -> CliResult {
     let mut stall = Stall::default();
+    let mut is_at_nodes_end = false;
     while printer.left > 0 && until.is_none_or(|until| printer.next < until) {
         let item = match subscription.next().now_or_never() {
             Some(item) => item,
@@ -571,8 +572,15 @@ async fn stream(
             }
         };
 
-        if matches!(item, Some(Ok(Item::CaughtUp { .. }))) {
-            until = until.or(printer.tail_end);
+        match item {
+            Some(Ok(Item::CaughtUp { .. })) => {
+                until = until.or(printer.tail_end);
+                is_at_nodes_end = true;
+            }
+            Some(Ok(Item::Progress { .. })) if is_at_nodes_end && printer.is_pinned => {
+                stall.check(printer.next, patience, "its node lags behind the others; read without --node")?;
+            }
+            _ => is_at_nodes_end = false,
         }
 
         match item {

@@ -31,6 +31,8 @@ pub(super) struct Printer {
     /// Whether to tell the user about the next gap in the offsets. True only when a single stream
     /// is read, and only until its first gap.
     pub(super) notes_gap: bool,
+    /// Whether the read cannot leave its node.
+    pub(super) is_pinned: bool,
     /// Whether the read fails if records are trimmed before it reaches them.
     fails_on_trim: bool,
     /// Whether the read begins at the oldest existing record (`--from start`).
@@ -55,6 +57,7 @@ impl Printer {
             next: 0,
             tail_end: None,
             notes_gap: false,
+            is_pinned: args.node.is_some(),
             fails_on_trim: fails_on_trim(args, format),
             is_from_start: args.from == From::Start && args.after.is_none() && args.cursor.is_none(),
             until_time: args.until_time().unwrap_or(u64::MAX),

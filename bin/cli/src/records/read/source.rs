@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use graven_net::client::{Client, Consistency, Item, NamedStream, Start, SubscribeOptions, Subscription};
+use graven_net::client::{Bounds, Client, Consistency, Item, NamedStream, Start, SubscribeOptions, Subscription};
 use graven_node::render::RecordId;
 use graven_protocol::archive::{DescribeCompacted, DescribeLocalCompacted};
 use graven_protocol::positions::{CheckPosition, ReadSource};
@@ -85,7 +85,7 @@ impl<'a> Source<'a> {
             source.offsets = 0..info.next_offset;
         }
         if args.stream.is_none() {
-            let bounds = client.bounds(Consistency::Linearizable, source.node.as_deref()).await?;
+            let bounds = confirmed_bounds(client, args).await?;
             source.offsets = log_offsets(args, bounds.first_offset..bounds.next_offset);
             source.knows_first = !args.is_set();
         }
@@ -236,6 +236,19 @@ impl<'a> Source<'a> {
             }
         }
         Ok(())
+    }
+}
+
+/// The bounds of the log, with every acknowledged record. If the node of `--node` lags, they come
+/// from another node: the read may need only older records, or can wait for the newer ones.
+async fn confirmed_bounds(client: &Client, args: &Read) -> CliResult<Bounds> {
+    let elsewhere = async {
+        tokio::time::sleep(LEADER_PATIENCE / 3).await;
+        client.bounds(Consistency::Linearizable, None).await
+    };
+    tokio::select! {
+        bounds = client.bounds(Consistency::Linearizable, args.node.as_deref()) => Ok(bounds?),
+        Ok(bounds) = elsewhere, if args.node.is_some() && !args.linearizable => Ok(bounds),
     }
 }
 
