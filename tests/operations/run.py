@@ -15,6 +15,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "model"))
 import crowds
 import extreme_numbers
 import findings
+import minority
 import paused_disk
 import procedures
 import refused_writes
@@ -33,6 +34,7 @@ SHORT = (
     paused_disk.paused_leader,
     paused_disk.fenced_first_appends,
     paused_disk.skip_of_unsynced_record,
+    minority.readers_leave_a_minority,
     reused_names.reused_names,
     extreme_numbers.extreme_numbers,
     texts.token_with_line_end,
