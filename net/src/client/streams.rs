@@ -475,7 +475,8 @@ impl NamedStream {
         Ok(Append { batch, options, stream: Some(mark) })
     }
 
-    /// Lines up an append that must wait for other calls. Returns the work for a task of the client.
+    /// Lines up an append that must wait for other calls. Returns the work for a task of the
+    /// client.
     fn line_up(&self, batch: Batch, options: AppendOptions) -> BoxFuture<'static, Result<Ack, Failure>> {
         let stream = self.clone();
         if options == AppendOptions::default() {

@@ -299,7 +299,8 @@ impl Session {
     async fn ask_claim(&self, budget: Budget, request: &Request) -> Result<Option<u64>, Failure> {
         let answered = async {
             loop {
-                // A claim waits for as long as its session lives, so each request has a full timeout.
+                // A claim waits for as long as its session lives, so each request has a full
+                // timeout.
                 let asked = self.handle.inner.pool.ask_leader_on(budget, request.clone());
                 match as_call(Instant::now(), asked).await {
                     Ok(Response::LockClaimed { fence }) => return Ok(fence),

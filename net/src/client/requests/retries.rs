@@ -116,7 +116,8 @@ impl ConnectionPool {
     }
 
     /// Returns a failure if retrying is useless. That is the case if the client was closed, if its
-    /// runtime has ended, or if all nodes failed to connect and one failure was a certificate error.
+    /// runtime has ended, or if all nodes failed to connect and one failure was a certificate
+    /// error.
     pub(crate) fn fatal_failure(&self) -> Option<Failure> {
         if *self.closed.borrow() {
             return Some(client_closed());

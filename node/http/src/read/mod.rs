@@ -290,7 +290,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         let lines = RangeBody { replay, ..RangeBody::new(by, feed, Position::bare(from), limits, &range) };
         (LINES, lines.into_body_after(None))
     } else {
-        // A read that ends at a time notices its end at a heartbeat, so it keeps the short interval.
+        // A read that ends at a time notices its end at a heartbeat, so it keeps the short
+        // interval.
         let wait = if limits.until_ms.is_some() { node.wait() } else { node.wait().with_heartbeat(KEEP_ALIVE) };
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
         let endless = limits.is_unbounded().then(|| (Arc::clone(&port.live), port.live.followers.enter()));
