@@ -48,7 +48,7 @@ struct Shared {
     name: String,
     /// The stream's id, cached by the first append or by [`NamedStream::create`].
     id: OnceLock<u64>,
-    /// The calls that began before `id` was known, and the appends behind them.
+    /// The queue that keeps this handle's calls in order while the stream's id is looked up.
     opening: Arc<Queue>,
     /// The id of the stream that this handle has last created for an append; 0 if there is none.
     created: AtomicU64,

@@ -27,7 +27,7 @@ pub struct TopicWriter {
     /// The handle that creates a missing topic.
     creator: NamedStream,
     cache: Arc<Mutex<PartitionCache>>,
-    /// The calls that found the cache outdated, and the calls behind them.
+    /// The queue that keeps this writer's calls in order while the cache is refreshed.
     lookups: Arc<Queue>,
 }
 

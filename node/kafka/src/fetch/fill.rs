@@ -85,7 +85,7 @@ impl FetchResponse {
         }
     }
 
-    /// Raises the high watermarks to `ends`, which has the committed end of streams by their id.
+    /// Raises each partition's high watermark to its committed end. `ends` is keyed by stream id.
     pub(crate) fn raise_ends(&mut self, ends: &BTreeMap<u64, StreamOffset>) {
         for reader in self.readers.iter_mut().flatten() {
             reader.committed_end = ends.get(&reader.stream.info.id).copied().unwrap_or(StreamOffset::ZERO);

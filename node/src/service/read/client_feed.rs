@@ -164,7 +164,8 @@ async fn read(
     }
 
     let item = feed.read(max_bytes).await?;
-    if let (Some(tail), Some(FeedItem::Frames(frames))) = (tail, &item)
+    if let Some(tail) = tail
+        && let Some(FeedItem::Frames(frames)) = &item
         && feed.is_following()
         && let Some(bookmark) = feed.bookmark()
     {

@@ -18,7 +18,7 @@ use super::lag::LagWatch;
 use crate::context::ReplicatedLog;
 use crate::context::readers::{Counted, Headcount};
 
-/// The longest time without an item for a reader, unless its port sets another.
+/// The default interval between heartbeats to an idle reader.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Over QUIC, the node itself handles each packet and acknowledgement, and sends each frame.
 pub(crate) const QUIC_TURN: Cost =
@@ -80,7 +80,9 @@ impl Wait {
             let mut turns: Option<&Turns> = None;
             loop {
                 if let Some(item) = source.read(max_bytes).await? {
-                    if let (Some(turns), FeedItem::Frames(frames)) = (turns, &item) {
+                    if let Some(turns) = turns
+                        && let FeedItem::Frames(frames) = &item
+                    {
                         turns.add(Instant::now(), turns.cost.frame * frames.len() as u32);
                     }
                     return Ok(item);
