@@ -73,6 +73,8 @@ pub struct Cluster {
     pub(crate) is_scrub_paused: bool,
     /// Whether no node can fetch a snapshot or an archive file from another one.
     pub(crate) are_copies_blocked: bool,
+    /// A node whose copies of snapshots take longer, and by how many microseconds.
+    pub(crate) slow_copier: Option<(u64, u64)>,
     /// The append that is the input of this step: sender and head.
     appending: Option<(u64, AppendHead)>,
     /// Whether each step of the core is compared with the previous one. Only in some runs, because
@@ -210,8 +212,8 @@ impl Cluster {
         let first = first_frame(nodes);
         let members = nodes;
         let nodes = if profile.member_us > 0 { nodes.min(LANES as u64 - 1 - NEWCOMERS) + NEWCOMERS } else { nodes };
-        // A run on distant links replaces one member.
-        let nodes = nodes + u64::from(profile.is_distant());
+        // These runs add one member at their end.
+        let nodes = nodes + u64::from(profile.is_distant() || profile.has_lasting_faults());
         let writers: Vec<_> =
             (0..rng.between(1, 4)).map(|id| Writer::new(id, nodes, profile.tiny, rng.fork())).collect();
         let new_node = |id| Node::new(id, rng.draw(), (id <= members).then_some(&first)).in_run(seed, &profile);
@@ -240,6 +242,7 @@ impl Cluster {
             is_reading_back: false,
             is_scrub_paused: false,
             are_copies_blocked: false,
+            slow_copier: None,
             steps_checked: rng.chance(150),
             stats: Stats::default(),
             trace,
@@ -450,10 +453,7 @@ impl Cluster {
                 }
                 Effect::Load(load) => self.after(50, 800, Event::Loaded { node, life, load }),
                 Effect::Fetch(fetch) => self.after(200, 20_000, Event::Fetched { node, life, fetch }),
-                Effect::FetchSnapshot { snapshot, .. } => {
-                    let max_us = self.copy_us();
-                    self.after(200, max_us, Event::SnapshotFetched { node, life, id: snapshot.id });
-                }
+                Effect::FetchSnapshot { snapshot, .. } => self.begin_copy(node, snapshot.id),
                 Effect::DeleteSnapshot(id) => {
                     self.nodes[node as usize - 1].snapshots.remove(&id);
                 }

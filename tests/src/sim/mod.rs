@@ -15,6 +15,7 @@ pub(crate) mod disks;
 pub(crate) mod distant;
 pub(crate) mod faults;
 pub(crate) mod keys;
+pub(crate) mod lasting;
 pub(crate) mod locks;
 pub(crate) mod log_thread;
 #[cfg(all(test, feature = "node", feature = "all-tests"))]

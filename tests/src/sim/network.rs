@@ -1,5 +1,5 @@
-//! The network between nodes: latency, loss, duplicates, reordering, and cuts in one direction or
-//! both.
+//! The network between nodes: latency, loss by chance and by size, duplicates, reordering, and cuts
+//! in one direction or both.
 
 use graven_frame::Frame;
 use graven_raft::{AppendHead, Message};
@@ -11,6 +11,8 @@ use crate::rng::Rng;
 
 /// The largest cluster, with nodes that are added later, plus one because ids start at 1.
 const PLACES: usize = 12;
+/// The most bytes of entries that pass a link which loses large packets.
+pub(crate) const SMALL_PACKET_BYTES: u64 = 1_000;
 
 /// The network between all nodes.
 #[derive(Debug)]
@@ -18,6 +20,8 @@ pub struct Network {
     rng: Rng,
     /// Whether messages are dropped: `cut[from][to]`.
     cut: [[bool; PLACES]; PLACES],
+    /// Whether appends above [`SMALL_PACKET_BYTES`] are dropped: `narrow[from][to]`.
+    narrow: [[bool; PLACES]; PLACES],
     /// Number of messages that still pass before the link is cut: `last_words[from][to]`.
     last_words: [[Option<u64>; PLACES]; PLACES],
     /// Arrival time of the last message on each link. The next one arrives later, unless it is
@@ -56,6 +60,7 @@ impl Network {
             links: profile.is_distant().then(|| Links::draw(rng.fork(), PLACES as u64)),
             rng,
             cut: [[false; PLACES]; PLACES],
+            narrow: [[false; PLACES]; PLACES],
             last_words: [[None; PLACES]; PLACES],
             arrives: [[0; PLACES]; PLACES],
             latency_us: profile.latency_us,
@@ -85,10 +90,15 @@ impl Network {
 
     /// Arrival times of an append, sent now.
     pub fn send_append(&mut self, now_us: u64, from: u64, to: u64, head: &AppendHead, frames: &[Frame]) -> Arrivals {
+        let bytes = frames.iter().map(|frame| frame.encoded_len() as u64).sum();
+        if self.narrow[from as usize][to as usize] && bytes > SMALL_PACKET_BYTES {
+            self.lost += 1;
+            return Arrivals::default();
+        }
+
         if !self.is_cut(from, to)
             && let Some(links) = &mut self.links
         {
-            let bytes = frames.iter().map(|frame| frame.encoded_len() as u64).sum();
             return Arrivals { first: Some(links.send_append(now_us, from, to, bytes)), second: None };
         }
 
@@ -140,8 +150,22 @@ impl Network {
         }
     }
 
+    /// Drops the large appends from `from` to `to`, until the network heals.
+    pub(crate) fn lose_large_packets(&mut self, from: u64, to: u64) {
+        self.narrow[from as usize][to as usize] = true;
+    }
+
+    /// Heals the cuts between two nodes, in both directions.
+    pub(crate) fn mend(&mut self, one: u64, other: u64) {
+        for (from, to) in [(one as usize, other as usize), (other as usize, one as usize)] {
+            self.cut[from][to] = false;
+            self.last_words[from][to] = None;
+        }
+    }
+
     /// Heals all cuts.
     pub fn heal(&mut self) {
+        self.narrow = [[false; PLACES]; PLACES];
         self.cut = [[false; PLACES]; PLACES];
         self.last_words = [[None; PLACES]; PLACES];
     }
@@ -149,6 +173,11 @@ impl Network {
     /// Heals all cuts and ends all faults.
     pub fn calm(&mut self) {
         self.heal();
+        self.end_random_faults();
+    }
+
+    /// Ends random loss, duplicates, reordering and long latencies. Cuts stay.
+    pub(crate) fn end_random_faults(&mut self) {
         (self.loss, self.doubling, self.reordering) = (0, 0, 0);
         self.latency_us = Profile::CALM.latency_us;
     }

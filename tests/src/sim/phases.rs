@@ -21,6 +21,7 @@ const LASTING_CUTS: u64 = 500;
 const OUTSIDERS: u64 = 500;
 /// Longer than the longest election timeout: elections that began under faults are over by then.
 const SETTLING_US: u64 = 700_000;
+const ATTEMPT_EVERY_US: u64 = 50_000;
 
 impl Cluster {
     /// Runs `steps` events with faults, then ends the faults and checks that all requests complete.
@@ -30,6 +31,10 @@ impl Cluster {
     pub fn run(&mut self, steps: u64) -> Checked {
         if self.profile.is_distant() {
             return self.run_distant(steps);
+        }
+
+        if self.profile.has_lasting_faults() {
+            return self.run_lasting(steps);
         }
 
         if self.profile.has_small_disks() {
@@ -133,6 +138,26 @@ impl Cluster {
         let until = self.now_us + us;
         while self.now_us < until {
             self.step()?;
+        }
+        Ok(())
+    }
+
+    /// Calls `attempt` at intervals until it returns true.
+    pub(crate) fn finish_within(
+        &mut self,
+        limit_us: u64,
+        operation: &str,
+        mut attempt: impl FnMut(&mut Cluster) -> Result<bool, Violation>,
+    ) -> Checked {
+        self.trace.line(self.now_us, format_args!("{operation} begins"));
+        let deadline_us = self.now_us + limit_us;
+
+        while !attempt(self)? {
+            if self.now_us > deadline_us {
+                let detail = format!("{operation} did not finish within {} ms", limit_us / 1000);
+                return Err(Violation { property: "liveness", detail });
+            }
+            self.run_for(ATTEMPT_EVERY_US)?;
         }
         Ok(())
     }

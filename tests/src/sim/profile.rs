@@ -508,6 +508,15 @@ impl Profile {
         promises: &[Counter::TRANSFERS],
         ..Profile::CALM
     };
+    /// Most faults of `chaos`, some of which stay while a majority on slow disks must go on.
+    pub const LASTING: Profile = Profile {
+        name: "lasting",
+        snapshot_us: 0,
+        trim_us: 300_000,
+        disk_fault_us: 0,
+        promises: &[Counter::FULL_DISKS, Counter::INSTALLS, Counter::SNAPSHOTS, Counter::MEMBERSHIP_CHANGES],
+        ..Profile::CHAOS
+    };
     /// Like `states`, and then the disks of a minority with the leader, or all disks, become slow.
     pub const SLOW_DISKS: Profile = Profile { name: "slow-disks", member_us: 0, promises: &[], ..Profile::STATES };
     /// Small disks of unequal size, which every feature fills and nobody frees by hand.
@@ -573,7 +582,7 @@ impl Profile {
     };
 
     /// The profiles that are selected by seed. The others run only when named.
-    pub const ALL: [Profile; 19] = [
+    pub const ALL: [Profile; 20] = [
         Profile::CHAOS,
         Profile::MEMBERS,
         Profile::CRASHES,
@@ -593,10 +602,15 @@ impl Profile {
         Profile::ARCHIVE,
         Profile::BANK,
         Profile::DISTANT,
+        Profile::LASTING,
     ];
 
     pub(crate) fn is_distant(&self) -> bool {
         self.name == Profile::DISTANT.name
+    }
+
+    pub(crate) fn has_lasting_faults(&self) -> bool {
+        self.name == Profile::LASTING.name
     }
 
     pub(crate) fn has_cold_copy(&self) -> bool {
@@ -648,13 +662,14 @@ impl Profile {
     }
 
     /// The default profile of a seed. Profiles take turns. `trims` and `cursors` share one, so do
-    /// `calm`, `bank` and `distant`, and `archive` shares the second one of `chaos`.
+    /// `calm`, `bank` and `distant`, and `archive` and `lasting` share the second one of `chaos`.
     #[must_use]
     pub fn of_seed(seed: u64) -> Profile {
-        let turns = Profile::ALL.len() as u64 - 3;
+        let turns = Profile::ALL.len() as u64 - 4;
         let (round, turn) = (seed / turns, (seed % turns) as usize);
         match Profile::ALL[turn] {
             profile if profile.name == Profile::CURSORS.name && round % 2 == 1 => Profile::ARCHIVE,
+            profile if profile.name == Profile::CURSORS.name && round % 4 == 2 => Profile::LASTING,
             profile if profile.name == Profile::CURSORS.name => Profile::CHAOS,
             profile if profile.name == Profile::TRIMS.name && round % 2 == 1 => Profile::CURSORS,
             profile if profile.name == Profile::CALM.name && round % 2 == 1 => Profile::BANK,

@@ -88,6 +88,14 @@ impl Cluster {
         if may_be_slow && self.rng.chance(SLOW_COPIES) { self.profile.slow_copy_us } else { COPY_US }
     }
 
+    /// Schedules the end of the copy of snapshot `id` to `node`.
+    pub(crate) fn begin_copy(&mut self, node: u64, id: u64) {
+        let life = self.node(node).life;
+        let extra_us = self.slow_copier.filter(|(slow, _)| *slow == node).map_or(0, |(_, extra_us)| extra_us);
+        let max_us = self.copy_us();
+        self.after(extra_us + 200, extra_us + max_us, Event::SnapshotFetched { node, life, id });
+    }
+
     /// Fetches a snapshot file from any reachable node that has it.
     pub(crate) fn on_snapshot_fetched(&mut self, node: u64, life: u64, id: u64) -> Checked {
         if self.node_mut(node).alive(life).is_none() {

@@ -189,26 +189,6 @@ impl Cluster {
         }
     }
 
-    /// Calls `attempt` at intervals until it returns true.
-    fn finish_within(
-        &mut self,
-        limit_us: u64,
-        operation: &str,
-        mut attempt: impl FnMut(&mut Cluster) -> Result<bool, Violation>,
-    ) -> Checked {
-        self.trace.line(self.now_us, format_args!("{operation} begins"));
-        let deadline_us = self.now_us + limit_us;
-
-        while !attempt(self)? {
-            if self.now_us > deadline_us {
-                let detail = format!("{operation} did not finish within {} ms", limit_us / 1000);
-                return Err(Violation { property: "liveness", detail });
-            }
-            self.run_for(ATTEMPT_EVERY_US)?;
-        }
-        Ok(())
-    }
-
     fn running_voters(&self) -> Vec<u64> {
         let voters = self.members().map(|members| members.membership().voters).unwrap_or_default();
         voters.into_iter().map(|voter| voter.0).filter(|&voter| self.replica(voter).is_some()).collect()
@@ -252,7 +232,6 @@ const DISKS_US: u64 = 300_000;
 /// within 300 ms, so with this saving the first of several nearly always ends too early.
 const SHORTCUT_US: u64 = 250_000;
 const MEASURE_EVERY_US: u64 = 250_000;
-const ATTEMPT_EVERY_US: u64 = 50_000;
 
 const RECORD_BYTES: u64 = 128 << 10;
 /// A burst has six times the bytes of the smallest window.
