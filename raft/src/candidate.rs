@@ -6,26 +6,26 @@
 //! leader itself asked for the election (thesis 3.10). A leader that lost its quorum stops sending,
 //! so that nodes that still hear it can vote for a candidate of the connected majority (thesis
 //! 6.2).
+//!
+//! A vote takes two syncs, which may outlast any election timeout. So a timeout discards no votes:
+//! the candidate asks for pre-votes again, but keeps its ballot open. The ballot closes when the
+//! node leads, learns of a leader, abstains, or its term or membership changes. And a node refuses
+//! pre-votes while it syncs its term and vote, so that no new term overtakes that vote.
 
 use std::collections::BTreeSet;
 
 use crate::core::Core;
 use crate::message::Message;
-use crate::quorum;
-use crate::types::{LogId, NodeId, Role, Term};
+use crate::quorum::{self, Verdict};
+use crate::types::{LogId, Membership, NodeId, Role, Term};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ballot {
-    pub(crate) granted: BTreeSet<NodeId>,
+    granted: BTreeSet<NodeId>,
     refused: BTreeSet<NodeId>,
 }
 
 impl Ballot {
-    fn open(&mut self) {
-        self.granted.clear();
-        self.refused.clear();
-    }
-
     /// Records a voter's answer. A refusal does not cancel a granted vote, because the refusal may
     /// be an older message that was delayed.
     fn note(&mut self, from: NodeId, granted: bool) {
@@ -35,6 +35,10 @@ impl Ballot {
 
     fn answer(&self, node: NodeId) -> Option<bool> {
         if self.granted.contains(&node) { Some(true) } else { self.refused.contains(&node).then_some(false) }
+    }
+
+    fn verdict(&self, membership: &Membership) -> Option<Verdict> {
+        quorum::verdict(membership, |node| self.answer(node))
     }
 }
 
@@ -77,8 +81,8 @@ impl Core {
         self.role = Role::PreCandidate;
         self.leader = None;
         self.restart_election_timer();
-        self.ballot.open();
-        self.ballot.note(self.config.id, true);
+        self.pre_votes = Ballot::default();
+        self.pre_votes.note(self.config.id, true);
         self.report_role();
 
         let term = self.hard.term;
@@ -94,7 +98,7 @@ impl Core {
     pub(crate) fn become_candidate(&mut self, cause: Cause) {
         self.role = Role::Candidate;
         self.leader = None;
-        self.ballot.open();
+        self.ballot = Some(Ballot::default());
         self.enter_term(self.hard.term.next(), Some(self.config.id));
         self.restart_election_timer();
         self.report_role();
@@ -113,15 +117,20 @@ impl Core {
         others.filter(|&node| node != self.config.id && members.is_voter(node)).collect()
     }
 
-    pub(crate) fn on_own_vote_durable(&mut self) {
-        if self.role == Role::Candidate {
-            self.ballot.note(self.config.id, true);
-            self.maybe_win();
+    /// Ends this node's candidacy, and discards its votes and pre-votes.
+    pub(crate) fn withdraw_candidacy(&mut self) {
+        if matches!(self.role, Role::PreCandidate | Role::Candidate) {
+            self.become_follower(self.hard.term, None, None);
         }
     }
 
+    pub(crate) fn on_own_vote_durable(&mut self) {
+        self.on_vote_reply(self.config.id, true);
+    }
+
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, campaign: Term, last: LogId) {
-        let granted = self.votes() && !self.has_live_leader() && campaign > self.hard.term && self.is_up_to_date(last);
+        let is_free = self.votes() && !self.has_live_leader() && !self.hard_state_pending();
+        let granted = is_free && campaign > self.hard.term && self.is_up_to_date(last);
         self.send(from, Message::PreVoteReply { term: self.hard.term, campaign, granted });
     }
 
@@ -140,6 +149,8 @@ impl Core {
         }
 
         if deserves_vote && self.hard.vote == Some(from) {
+            // Pre-votes that are still on their way would start a term that voids this vote.
+            self.withdraw_candidacy();
             self.restart_election_timer();
             // The reply waits for the sync, so no candidate counts a vote that a power failure
             // could erase.
@@ -168,37 +179,38 @@ impl Core {
         // Refused pre-votes are ignored. A refusal may be a late answer to an earlier pre-vote for
         // the same term, from when the voter still had a leader.
         if self.role == Role::PreCandidate && granted && campaign == self.hard.term.next() {
-            self.ballot.note(from, true);
+            self.pre_votes.note(from, true);
             self.maybe_win_pre_vote();
         }
     }
 
     fn maybe_win_pre_vote(&mut self) {
-        if self.verdict() == Some(quorum::Verdict::Won) {
+        if self.pre_votes.verdict(self.log.membership()) == Some(Verdict::Won) {
             self.become_candidate(Cause::Timeout);
         }
     }
 
     pub(crate) fn on_vote_reply(&mut self, from: NodeId, granted: bool) {
-        if self.role == Role::Candidate {
-            self.ballot.note(from, granted);
-            self.maybe_win();
-        }
-    }
+        let Some(ballot) = &mut self.ballot else { return };
+        let is_new_vote = granted && !ballot.granted.contains(&from);
+        ballot.note(from, granted);
 
-    fn maybe_win(&mut self) {
         // A candidate does not become leader before its own vote is durable, even if the other
         // votes already form a quorum.
-        let own = self.ballot.granted.contains(&self.config.id);
-        match self.verdict() {
-            Some(quorum::Verdict::Won) if own => self.become_leader(),
+        let has_own_vote = ballot.granted.contains(&self.config.id);
+        match ballot.verdict(self.log.membership()) {
+            Some(Verdict::Won) if has_own_vote => self.become_leader(),
             // Voters do not change their answer within a term, so the election is over.
-            Some(quorum::Verdict::Lost) => self.become_follower(self.hard.term, None, None),
-            Some(_) | None => {}
+            Some(Verdict::Lost) => self.become_follower(self.hard.term, None, None),
+            _ if is_new_vote && self.role == Role::PreCandidate => self.resume_candidacy(),
+            _ => {}
         }
     }
 
-    fn verdict(&self) -> Option<quorum::Verdict> {
-        quorum::verdict(self.log.membership(), |node| self.ballot.answer(node))
+    /// Returns to the election of the current term, which a late vote has shown to be going on.
+    fn resume_candidacy(&mut self) {
+        self.role = Role::Candidate;
+        self.restart_election_timer();
+        self.report_role();
     }
 }

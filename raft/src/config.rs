@@ -10,12 +10,12 @@ pub struct Config {
     /// Interval of a leader's heartbeats. Default 50 ms. Keep it below a third of `election_us`, so
     /// that one lost message does not cause an election.
     pub heartbeat_us: u64,
-    /// Election timeouts are drawn from `[election_us, 2 * election_us)`. Default 150 ms. The value
-    /// must be much longer than a disk sync. The election, append and read timeouts grow with the
-    /// round-trip times that the driver reports to [`crate::Core::set_round_trip`].
+    /// Election timeouts are drawn from `[election_us, 2 * election_us)`. Default 150 ms. It may be
+    /// shorter than a disk sync, because late votes count. The election, append and read timeouts
+    /// grow with the round-trip times that the driver reports to [`crate::Core::set_round_trip`].
     pub election_us: u64,
     /// How long an append may stay unanswered before the leader falls back to probing the
-    /// follower's log. Default 500 ms, which is longer than a slow sync.
+    /// follower's log. Default 500 ms. An append that the follower is still syncing may take longer.
     pub append_timeout_us: u64,
     /// How long a read waits for a quorum to confirm the leader. Default 1 s.
     pub read_timeout_us: u64,
@@ -27,8 +27,9 @@ pub struct Config {
     pub window_messages: usize,
     /// Maximum size of one append message. An entry that is larger is sent alone. Default 256 KiB.
     pub max_append_bytes: u32,
-    /// A leader hands over leadership when one of its disk writes has stayed unsynced for this
-    /// long. Default 1 s.
+    /// Age at which an unsynced write counts as stalled. Default 1 s. A leader then hands over if a
+    /// majority without it has stored those entries in less than half the time. Otherwise it waits
+    /// until the write is twice this old, and at least 5 s.
     pub disk_stall_us: u64,
     /// Age of the oldest unsynced write at which [`crate::Alarm::DiskDead`] is raised. Default 30
     /// s.

@@ -51,7 +51,11 @@ pub struct Core {
     /// When the last message of this term's leader arrived.
     pub(crate) heard_leader: Option<Tick>,
     pub(crate) election_due: Tick,
-    pub(crate) ballot: Ballot,
+    /// While this node knows no leader, its election timeouts begin no earlier than this.
+    pub(crate) campaigns_from: Tick,
+    pub(crate) pre_votes: Ballot,
+    /// The votes for this node in the current term, while it may still win that term.
+    pub(crate) ballot: Option<Ballot>,
 
     /// Replication progress of each follower; empty on a node that does not lead.
     pub(crate) progress: Vec<Progress>,
@@ -113,7 +117,9 @@ impl Core {
             verified: Index(0),
             heard_leader: None,
             election_due: now,
-            ballot: Ballot::default(),
+            campaigns_from: now,
+            pre_votes: Ballot::default(),
+            ballot: None,
             progress: Vec::new(),
             next_request: 1,
             appended_bytes: 0,
@@ -260,7 +266,8 @@ impl Core {
         }
     }
 
-    /// Sets whether this node abstains: it neither stands for election nor votes.
+    /// Sets whether this node abstains: it neither stands for election nor votes. A candidate
+    /// withdraws.
     ///
     /// A node must abstain while a checkpoint replaces its log, or if it may have lost entries that
     /// it acknowledged. Votes compare the ends of logs, which is unsafe if committed entries are
@@ -271,6 +278,9 @@ impl Core {
             self.restart_election_timer();
         }
         self.abstaining = abstains;
+        if abstains {
+            self.withdraw_candidacy();
+        }
     }
 
     /// Reports that the driver is about to delete the entries up to `base`. They must already be
@@ -292,6 +302,7 @@ impl Core {
     pub(crate) fn become_follower(&mut self, term: Term, vote: Option<NodeId>, leader: Option<NodeId>) {
         debug_assert!(term >= self.hard.term);
         if self.role == Role::Leader {
+            self.await_successor();
             self.progress.clear();
             self.fail_reads();
         }
@@ -299,6 +310,7 @@ impl Core {
         let was_follower = self.role == Role::Follower;
         self.role = Role::Follower;
         self.leader = leader;
+        self.ballot = None;
         if term > self.hard.term {
             self.enter_term(term, vote);
         }
@@ -345,7 +357,8 @@ impl Core {
         };
 
         let timeout = self.rng.random_range(min_us.max(1)..2 * min_us.max(1));
-        self.election_due = self.now.after(timeout);
+        let from = if self.leader.is_some() { self.now } else { self.now.max(self.campaigns_from) };
+        self.election_due = from.after(timeout);
     }
 
     pub(crate) fn set_commit(&mut self, index: Index) {

@@ -214,6 +214,10 @@ impl Core {
             return self.malformed(self.config.id, "an install on a leader");
         }
 
+        // The checkpoint may change the members. Votes that were too few among the old members must
+        // not become a quorum of the new ones, because that term may have a leader already.
+        self.withdraw_candidacy();
+
         let held = self.log.term_at(base.index);
         if held != Some(base.term) {
             if base.index <= self.commit {

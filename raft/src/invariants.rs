@@ -45,6 +45,11 @@ fn check_pointers(core: &Core) -> Result<(), String> {
 
 fn check_role(core: &Core) -> Result<(), String> {
     let own = core.config.id;
+    let is_standing = matches!(core.role, Role::PreCandidate | Role::Candidate) && core.hard.vote == Some(own);
+    if core.ballot.is_some() && (!is_standing || core.abstaining) {
+        return Err(format!("the ballot of term {} is open on a node that does not stand", core.hard.term));
+    }
+
     match core.role {
         Role::Leader if core.leader != Some(own) => Err("a leader does not know itself as leader".to_owned()),
         Role::Leader if core.hard.vote != Some(own) => Err("a leader has not voted for itself".to_owned()),

@@ -67,6 +67,7 @@ impl Core {
     pub(crate) fn become_leader(&mut self) {
         self.role = Role::Leader;
         self.leader = Some(self.config.id);
+        self.ballot = None;
         self.round = 0;
         self.progress.clear();
         self.sync_progress();
@@ -205,6 +206,7 @@ impl Core {
 
         self.progress[at].round = self.progress[at].round.max(round);
         self.progress[at].full = disk_full;
+        self.progress[at].on_received(self.now, verified);
         self.watch_progress(at, verified);
         self.maybe_confirm_round();
     }

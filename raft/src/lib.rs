@@ -79,6 +79,7 @@ mod progress;
 pub mod quorum;
 mod read_index;
 mod replicate;
+mod starvation;
 mod transfer;
 mod types;
 #[cfg(feature = "wal")]

@@ -142,7 +142,7 @@ pub struct Write {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Alarm {
     /// A disk write has stayed unsynced for [`crate::Config::disk_stall_us`]. If this node leads,
-    /// the core hands over leadership. The driver only logs the alarm.
+    /// the core may hand over leadership. The driver only logs the alarm.
     DiskStalled {
         /// When the oldest unsynced write was handed to the driver.
         since: Tick,

@@ -1,4 +1,4 @@
-//! Timeouts that adapt to the round-trip time to each peer.
+//! Timeouts that adapt to each peer's round-trip time and disk.
 //!
 //! The configured timeouts suit a LAN. The driver measures the round trip to each peer, and the
 //! core lengthens every wait for that peer accordingly. Safety does not depend on any timeout, so
@@ -59,6 +59,15 @@ impl Core {
         quorum::reached(self.log.membership(), path_bytes).flatten().map_or(0, |Reverse(bytes)| bytes)
     }
 
+    /// How long `follower` took from the sending of its latest entries to their acknowledgement, up
+    /// to the slowest sync that a cluster must bear. 0 unless this node leads and `follower` is alive.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn store_time_us(&self, follower: NodeId) -> u64 {
+        let follower = self.follower_at(follower).map(|at| &self.progress[at]);
+        follower.filter(|follower| self.is_alive(follower)).map_or(0, |follower| follower.store_us.min(SYNC_MAX_US))
+    }
+
     /// Whether this leader has heard from `follower` within the follower's timeout.
     pub(crate) fn is_alive(&self, follower: &Progress) -> bool {
         self.now.since(follower.heard) < self.peer_timeout_us(follower.node)
@@ -96,6 +105,8 @@ impl Core {
     }
 }
 
+/// The slowest sync with which a cluster must keep its leader and commit.
+pub(crate) const SYNC_MAX_US: u64 = 2_000_000;
 /// Cap on a reported round trip, so that one wild measurement delays a fail-over only by seconds.
 const ROUND_TRIP_MAX_US: u64 = 2_000_000;
 /// Once round-trip times are stored for this many peers, those of former members are discarded.

@@ -5,10 +5,19 @@
 //! storage). So a report counts only for entries that were not truncated since, and only if the
 //! term is unchanged. Ignoring a report of an earlier term loses nothing: the new term is written
 //! to disk too, and the report of that write covers the earlier entries.
+//!
+//! A leader whose write has stalled gives way only if that helps: if a majority without it has
+//! stored the same entries in less than half the time, or if its disk seems to hang for good.
 
 use crate::core::Core;
 use crate::output::{Alarm, Output, Write};
-use crate::types::{Index, Role, Term, Tick};
+use crate::paths::SYNC_MAX_US;
+use crate::quorum;
+use crate::types::{Index, NodeId, Role, Term, Tick};
+
+/// A leader's disk may take this long for a write, whatever the other disks do. A write can wait for
+/// two syncs, its own and the one in progress.
+const HUNG_MIN_US: u64 = SYNC_MAX_US * 5 / 2;
 
 /// A disk write that the driver has not yet reported as durable.
 #[derive(Debug, Clone)]
@@ -19,7 +28,12 @@ pub(crate) struct Pending {
     /// the write lowers this index.
     pub(crate) covers: Index,
     pub(crate) hard_state: bool,
+    /// When the write was handed to the driver.
+    issued: Tick,
+    /// When the write was issued, or the disk last made progress towards it.
     pub(crate) started: Tick,
+    /// How long a majority without this leader took to store the entries up to `last`.
+    others_us: Option<u64>,
 }
 
 /// The alarms raised and the actions taken during the current disk stall. They are reset when a
@@ -84,7 +98,9 @@ impl Core {
             last: write.last,
             covers: write.last,
             hard_state: write.hard_state.is_some(),
+            issued: self.now,
             started: self.now,
+            others_us: None,
         });
         self.outputs.push_back(Output::Persist(write));
     }
@@ -153,9 +169,34 @@ impl Core {
             self.disk.stalled = true;
             self.alarm(Alarm::DiskStalled { since });
         }
-        if self.role == Role::Leader && self.transfer.is_none() {
+        if self.role == Role::Leader && self.transfer.is_none() && self.is_disk_behind() {
             self.step_down_for_disk();
         }
+    }
+
+    /// Notes which of this leader's unsynced writes a majority of the other voters has stored.
+    pub(crate) fn note_stored_by_others(&mut self) {
+        if self.pending.back().is_none_or(|newest| newest.others_us.is_some()) {
+            return;
+        }
+
+        let counted = |node: NodeId| self.follower_at(node).map_or(Index(0), |at| self.progress[at].counted());
+        let Some(stored) = quorum::reached(self.log.membership(), counted) else { return };
+        let count = self.pending.partition_point(|pending| pending.last <= stored);
+        for pending in self.pending.range_mut(..count).rev().take_while(|pending| pending.others_us.is_none()) {
+            pending.others_us = Some(self.now.since(pending.issued));
+        }
+    }
+
+    /// Whether the oldest write is so old that another leader would do better.
+    fn is_disk_behind(&self) -> bool {
+        let Some(oldest) = self.pending.front() else { return false };
+        let age_us = self.now.since(oldest.started);
+
+        // Equal disks finish in any order, so it is not enough that the others were first.
+        let is_much_slower = oldest.others_us.is_some_and(|others_us| age_us > 2 * others_us);
+        let is_hung = age_us >= self.config.disk_stall_us.saturating_mul(2).max(HUNG_MIN_US);
+        is_much_slower || is_hung
     }
 
     /// Gives up leadership because the disk is stalled. Tries one transfer to the most up-to-date

@@ -72,6 +72,15 @@ pub(crate) struct Progress {
     pub(crate) requested: Option<RequestedAppend>,
     pub(crate) inflight: VecDeque<Inflight>,
     pub(crate) inflight_bytes: u64,
+    /// The highest index that the follower has received, by its last heartbeat reply. It may not be
+    /// durable there yet.
+    pub(crate) received: Index,
+    /// The index in the follower's last acknowledgement, even if that was of an earlier epoch.
+    pub(crate) last_acked: Index,
+    /// The time from the sending of the latest acknowledged entries to their acknowledgement.
+    pub(crate) store_us: u64,
+    /// When the follower last got bytes of entries, or was not waiting for any.
+    pub(crate) fed_at: Tick,
     /// Total bytes of the appends that the follower has acknowledged to this leader.
     pub(crate) acked_bytes: u64,
     pub(crate) catch_up: CatchUp,
@@ -120,6 +129,7 @@ pub(crate) struct Inflight {
     pub(crate) request: u64,
     pub(crate) last: Index,
     pub(crate) bytes: u64,
+    pub(crate) sent_at: Tick,
     pub(crate) deadline: Tick,
     /// The follower's match index when this append was sent. If the reply shows a shorter log, the
     /// follower has lost entries. A refusal alone does not prove a loss, because appends can be
@@ -139,6 +149,10 @@ impl Progress {
             requested: None,
             inflight: VecDeque::new(),
             inflight_bytes: 0,
+            received: Index(0),
+            last_acked: Index(0),
+            store_us: 0,
+            fed_at: now,
             acked_bytes: 0,
             catch_up: CatchUp::default(),
             window_bytes,
@@ -221,6 +235,9 @@ impl Progress {
         while let Some(front) = self.inflight.front().filter(|sent| sent.last <= matched) {
             self.inflight_bytes -= front.bytes;
             self.acked_bytes += front.bytes;
+            if front.last > self.matched {
+                self.store_us = now.since(front.sent_at);
+            }
             self.inflight.pop_front();
         }
         if matched <= self.matched {
@@ -230,10 +247,24 @@ impl Progress {
         self.matched = matched;
         self.next = self.next.max(matched.next());
         self.advanced_at = now;
+        self.fed_at = now;
         if self.lost.is_some_and(|lost| matched >= lost) {
             self.lost = None;
         }
         true
+    }
+
+    /// Handles the follower's report that it has received the entries up to `index`.
+    pub(crate) fn on_received(&mut self, now: Tick, index: Index) {
+        if index > self.received {
+            self.fed_at = now;
+        }
+        self.received = index;
+    }
+
+    /// Whether the oldest append in flight has arrived, so that only the follower's sync is missing.
+    pub(crate) fn is_syncing(&self) -> bool {
+        self.inflight.front().is_some_and(|sent| sent.last <= self.received)
     }
 
     /// The time of the leader's next timeout or delayed message for this follower; `None` if there

@@ -2,8 +2,9 @@
 //!
 //! The core decides which entries may be sent; the driver attaches their bytes and reports how many
 //! it sent. Every wait has a deadline. A follower is probed again if it does not answer an append
-//! in time, or if it answers heartbeats but acknowledges nothing. Source: Raft paper 5.3; thesis
-//! 10.2.1.
+//! in time, or if it answers heartbeats but acknowledges nothing. A follower that has received the
+//! append is only asked for its acknowledgement again, because a slow sync is no loss. Source: Raft
+//! paper 5.3; thesis 10.2.1.
 
 use crate::core::Core;
 use crate::message::{ConflictHint, Message};
@@ -47,7 +48,7 @@ impl Core {
         follower.commit_sent = follower.commit_sent.max(requested.commit.min(last));
         follower.commit_due = None;
         let matched = follower.matched;
-        follower.push_inflight(Inflight { request, last, bytes, deadline, matched });
+        follower.push_inflight(Inflight { request, last, bytes, sent_at: self.now, deadline, matched });
         if follower.state == ProgressState::Replicate {
             // The follower may have acknowledged entries beyond `last` while the driver was reading
             // this append from disk.
@@ -227,6 +228,7 @@ impl Core {
         let now = self.now;
         let deadline = now.after(self.append_timeout_us(from));
         let follower = &mut self.progress[at];
+        follower.last_acked = matched;
         if follower.epoch != epoch {
             return;
         }
@@ -242,6 +244,7 @@ impl Core {
             follower.become_replicate();
         }
         if grew {
+            self.note_stored_by_others();
             self.maybe_commit();
         }
 
@@ -290,6 +293,8 @@ impl Core {
 
     /// Probes a follower's log again if the reply to an append is overdue.
     pub(crate) fn tick_follower(&mut self, at: usize) {
+        self.maybe_ask_again(at);
+
         let now = self.now;
         let follower = &mut self.progress[at];
         let requested = follower.requested.is_some_and(|requested| now >= requested.deadline);
@@ -313,18 +318,50 @@ impl Core {
         follower.paused_until = follower.paused_until.filter(|until| now < *until);
     }
 
+    /// Renews the deadlines of a follower that is still syncing an overdue append. Sends it an empty
+    /// append, whose answer replaces the acknowledgement if that was lost.
+    fn maybe_ask_again(&mut self, at: usize) {
+        let follower = &self.progress[at];
+        let is_overdue = follower.inflight.front().is_some_and(|sent| self.now >= sent.deadline);
+        if !is_overdue || !follower.is_syncing() || !self.is_alive(follower) {
+            return;
+        }
+
+        let prev = follower.received;
+        let Some(term) = self.log.term_at(prev) else { return };
+        let to = follower.node;
+        let epoch = follower.epoch;
+        let deadline = self.now.after(self.append_timeout_us(to));
+        self.progress[at].inflight.iter_mut().for_each(|sent| sent.deadline = deadline);
+
+        // This append takes no place in the window, so `sent` ignores it.
+        let request = self.next_request;
+        self.next_request += 1;
+        self.outputs.push_back(Output::Append {
+            to,
+            prev: LogId { term, index: prev },
+            first: prev.next(),
+            last: prev,
+            max_bytes: 0,
+            commit: self.commit,
+            request,
+            epoch,
+            term: self.hard.term,
+        });
+    }
+
     /// On a heartbeat reply, probes the follower again if it is stuck or has restarted.
     ///
-    /// Stuck means that it has acknowledged none of its missing entries for two append timeouts. A
-    /// restarted follower needs the probe because it commits nothing until an append has matched
-    /// its log against the leader's.
+    /// Stuck means that it is not syncing, and has acknowledged none of its missing entries for two
+    /// append timeouts. A restarted follower needs the probe because it commits nothing until an
+    /// append has matched its log against the leader's.
     pub(crate) fn watch_progress(&mut self, at: usize, verified: Index) {
         let now = self.now;
         let last = self.log.last();
         let timeout = 2 * self.append_timeout_us(self.progress[at].node);
         let follower = &mut self.progress[at];
 
-        let stuck = follower.matched < last && now.since(follower.advanced_at) >= timeout;
+        let stuck = follower.matched < last && !follower.is_syncing() && now.since(follower.advanced_at) >= timeout;
         let restarted = verified < follower.matched && follower.inflight.is_empty() && follower.requested.is_none();
         if follower.state == ProgressState::Replicate && (stuck || restarted) {
             follower.become_probe(follower.matched.next());

@@ -2,8 +2,8 @@
 //!
 //! The leader refuses proposals, waits until the target holds its whole log *durably*, and asks it
 //! to stand for election at once. The transfer ends when a new leader is known, or after the
-//! target's [timeout](Core::peer_timeout_us). If the round trip to the target is long, each commit
-//! during the transfer extends that timeout.
+//! target's [timeout](Core::peer_timeout_us). That timeout grows by the syncs that the transfer
+//! waits for, and with each commit if the round trip to the target is long.
 
 use std::cmp::Reverse;
 
@@ -28,7 +28,8 @@ pub(crate) struct Transfer {
 impl Core {
     /// Starts a transfer of leadership to the node `to`. Proposals are refused until the transfer
     /// ends with [`Output::TransferDone`]. It ends within [`Core::peer_timeout_us`], counted from
-    /// this call or from the last commit, whichever is later.
+    /// this call or from the last commit, whichever is later. Slow disks add five times the time in
+    /// which followers have lately acknowledged entries, and at most 10 s.
     ///
     /// # Errors
     /// This node does not lead, a transfer is in progress, or `to` is not another voter. Nothing
@@ -50,7 +51,8 @@ impl Core {
     }
 
     pub(crate) fn begin_transfer(&mut self, to: NodeId) {
-        let deadline = self.now.after(self.peer_timeout_us(to));
+        // The target's last entries may have to wait for a sync that is in progress.
+        let deadline = self.now.after(self.peer_timeout_us(to) + 2 * self.store_time_us(to));
         self.transfer = Some(Transfer { to, deadline, began_in: self.hard.term, timeout_now_sent: false });
         self.maybe_send_timeout_now();
     }
@@ -62,6 +64,17 @@ impl Core {
         if let Some(mut transfer) = self.transfer.take() {
             transfer.deadline = transfer.deadline.max(self.now.after(4 * self.round_trip_us(transfer.to)));
             self.transfer = Some(transfer);
+        }
+    }
+
+    /// Gives the election of a transfer's target the time for its syncs: the target's vote, and the
+    /// term and vote of each voter. Called when the leader steps down, so the wait blocks nobody.
+    pub(crate) fn await_successor(&mut self) {
+        let voters = self.progress.iter().filter(|follower| self.log.membership().is_voter(follower.node));
+        let slowest_us = voters.map(|follower| self.store_time_us(follower.node)).max().unwrap_or(0);
+
+        if let Some(transfer) = self.transfer.as_mut().filter(|transfer| transfer.timeout_now_sent) {
+            transfer.deadline = transfer.deadline.after(3 * slowest_us);
         }
     }
 

@@ -131,8 +131,8 @@ impl Alarm {
                 name(*peer)
             ),
             Alarm::DiskSlow { for_ms } => format!(
-                "a write to the log has been pending for {for_ms} ms; a leader hands over to another node. Check the disk if this \
-                 happens again"
+                "a write to the log has been pending for {for_ms} ms; a leader hands over if the other nodes are much \
+                 faster. Check the disk if this happens again"
             ),
             Alarm::DiskStalled => {
                 "a write to the log has been pending for half a minute, so this node stops; check the disk, then start the \

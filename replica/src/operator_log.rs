@@ -49,6 +49,12 @@ impl OperatorLog {
         );
     }
 
+    pub(crate) fn note_bad_links(&mut self, now: Tick) {
+        let line = "this node gives up the leadership, because its heartbeats reach the others and its entries do not; \
+                    check whether its network loses large packets";
+        self.write(now, line.to_owned());
+    }
+
     pub(crate) fn note_lost_checkpoint(&mut self, now: Tick) {
         let line = "a follower needs the checkpoint at which this log begins, and it is lost: this node tries to hand \
                     the leadership over; see \"Lost files\" in docs/operate/operations.md";

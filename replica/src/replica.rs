@@ -81,6 +81,9 @@ impl Replica {
     /// Advances the clock, which runs timeouts and periodic work.
     pub fn tick(&mut self, now: Now) {
         self.ctx.core.tick(now.tick);
+        if self.ctx.core.maybe_give_way_for_links() {
+            self.operator_log.note_bad_links(now.tick);
+        }
         self.ctx.log.maybe_release(self.ctx.disk.durable, now.tick);
         self.make_offers(now);
         if self.installs.maybe_transfer_leadership(&mut self.ctx, now.tick) {
@@ -248,6 +251,12 @@ impl Replica {
     /// Reports the round trip to `peer`; see [`graven_raft::Core::set_round_trip`].
     pub fn set_round_trip(&mut self, peer: NodeId, round_trip_us: u64) {
         self.ctx.core.set_round_trip(peer, round_trip_us);
+    }
+
+    /// Reports that bytes of entries have reached `peer`. Without this, a leader takes a slow link
+    /// with a large entry for one that loses its entries, and steps down.
+    pub fn bytes_delivered(&mut self, now: Tick, peer: NodeId) {
+        self.ctx.core.bytes_delivered(now, peer);
     }
 
     /// Records the highest feature level that the software of `peer` supports.

@@ -63,6 +63,11 @@ impl Links {
         self.directions[&(from, to)].link
     }
 
+    /// Whether bytes of an append are leaving `from` for `to`.
+    pub(crate) fn is_sending(&self, now_us: u64, from: u64, to: u64) -> bool {
+        self.directions[&(from, to)].busy_until_us > now_us
+    }
+
     /// The arrival time of a control message that is sent now.
     pub(crate) fn send_message(&mut self, now_us: u64, from: u64, to: u64) -> u64 {
         let direction = self.directions.get_mut(&(from, to)).expect("all nodes are linked");

@@ -61,7 +61,7 @@ impl Cluster {
         self.read_back()
     }
 
-    /// Tells each node the round trips and windows of its live links, as its transport would.
+    /// Tells each node the round trips, windows and progress of its live links, like its transport.
     pub(crate) fn on_measure_links(&mut self) -> Checked {
         self.schedule(self.now_us + MEASURE_EVERY_US, Event::MeasureLinks);
 
@@ -73,7 +73,13 @@ impl Cluster {
             if let Some(process) = &mut self.node_mut(node).process {
                 process.window_bytes = WINDOW_BYTES_MAX + LARGEST_RECORDS * RECORD_BYTES;
             }
-            self.input(node, |replica, _| {
+            let is_sending = |peer: &NodeId| {
+                self.network.links.as_ref().is_some_and(|links| links.is_sending(self.now_us, node, peer.0))
+            };
+            let receivers: Vec<_> = links.iter().map(|(peer, _)| *peer).filter(is_sending).collect();
+
+            self.input(node, |replica, now| {
+                receivers.into_iter().for_each(|peer| replica.bytes_delivered(now.tick, peer));
                 for (peer, link) in links {
                     replica.set_round_trip(peer, link.round_trip_us);
                     replica.set_window(peer, link.window_bytes());

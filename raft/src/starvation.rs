@@ -1,0 +1,76 @@
+//! A leader gives way if its heartbeats arrive and its entries do not.
+//!
+//! A link that loses only large packets passes every check of liveness, and commits nothing. A
+//! follower *starves* if it answers heartbeats, is neither full nor syncing, lacks entries, and has
+//! got no byte of them for [`STARVED_US`]. The leader steps down if starving followers block every
+//! quorum, while the followers could form one without it.
+//!
+//! One large entry can take minutes on a slow link, and only the driver sees its bytes arrive. So
+//! the rule applies only to drivers that call both methods here.
+
+use crate::core::Core;
+use crate::progress::{Progress, ProgressState};
+use crate::quorum;
+use crate::types::{NodeId, Role, Tick};
+
+/// Much longer than the retransmissions on the longest path that a cluster supports.
+const STARVED_US: u64 = 10_000_000;
+/// How long a leader that has given way starts no election. Its log is the longest, so it would win
+/// again. The others need some syncs to elect one of themselves.
+const CAMPAIGN_PAUSE_US: u64 = 10_000_000;
+
+impl Core {
+    /// Reports that bytes of entries have reached `follower`, though perhaps no whole append.
+    #[doc(hidden)]
+    pub fn bytes_delivered(&mut self, now: Tick, follower: NodeId) {
+        self.observe(now);
+        if let Some(at) = self.follower_at(follower) {
+            self.progress[at].fed_at = self.now;
+        }
+    }
+
+    /// Steps down if this leader's entries do not reach a quorum, and returns whether it did. Call
+    /// this after each [`Core::tick`].
+    #[doc(hidden)]
+    pub fn maybe_give_way_for_links(&mut self) -> bool {
+        for at in 0..self.progress.len() {
+            if !self.awaits_entries(&self.progress[at]) {
+                self.progress[at].fed_at = self.now;
+            }
+        }
+
+        if self.role != Role::Leader || !self.is_blocked_by_links() {
+            return false;
+        }
+        self.campaigns_from = self.now.after(CAMPAIGN_PAUSE_US);
+        self.become_follower(self.hard.term, None, None);
+        true
+    }
+
+    fn is_blocked_by_links(&self) -> bool {
+        let membership = self.log.membership();
+        let starves = |follower: &Progress| self.now.since(follower.fed_at) >= STARVED_US;
+        if !self.progress.iter().any(|follower| starves(follower) && membership.is_voter(follower.node)) {
+            return false;
+        }
+
+        let ready = |node: NodeId| {
+            let follower = self.follower_at(node).map(|at| &self.progress[at]);
+            follower.filter(|follower| self.is_ready(follower))
+        };
+        // A checkpoint would take the same bad link as the entries.
+        let is_fed = |follower: &Progress| !starves(follower) && follower.state != ProgressState::Snapshot;
+        let can_commit = quorum::agreed(membership, |node| node == self.config.id || ready(node).is_some_and(is_fed));
+        !can_commit && quorum::agreed(membership, |node| ready(node).is_some())
+    }
+
+    fn is_ready(&self, follower: &Progress) -> bool {
+        self.is_alive(follower) && !follower.full
+    }
+
+    fn awaits_entries(&self, follower: &Progress) -> bool {
+        let stored = follower.matched.max(follower.last_acked);
+        let has_work = follower.received > stored || follower.state == ProgressState::Snapshot;
+        self.is_ready(follower) && !has_work && stored < self.log.last()
+    }
+}
