@@ -332,7 +332,7 @@ impl Replica {
             }
         }
 
-        self.membership_change.note_growth(&self.ctx, now.tick);
+        self.membership_change.watch_learners(&self.ctx, now.tick);
         self.reports.maybe_greet(&mut self.ctx, now);
         self.advance_readable(now);
         if self.recovery.maybe_end(&mut self.ctx) {
@@ -446,7 +446,6 @@ impl Replica {
             self.lags.forget();
             self.feature_levels.forget_wait();
         } else {
-            self.membership_change.growth.forget();
             self.on_elected();
         }
 
@@ -483,7 +482,6 @@ impl Replica {
                 }
 
                 self.ctx.space.note_entry(index, frame.encoded_len(), &self.tables);
-                self.membership_change.growth.grew(frame.encoded_len());
                 self.checkpoints.grown += frame.encoded_len() as u64;
                 self.ctx.log.push(frame.clone());
                 frames.push(frame);

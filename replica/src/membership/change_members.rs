@@ -6,90 +6,25 @@
 //! completes the change. The request is answered when its last entry is committed.
 //!
 //! [`Members::changed`] computes the new members; this module decides when the change may start. A
-//! learner becomes a voter only after it has caught up. A change of voters starts only after a
-//! majority of the new voters has answered a heartbeat sent after the request. Otherwise the new
-//! voters might have no quorum, not even to revert the change. They must also have the files of the
-//! [inventory](super::inventory).
-
-use std::collections::VecDeque;
+//! learner becomes a voter only after it has [caught up](super::catch_up). A change of voters
+//! starts only after a majority of the new voters has answered a heartbeat sent after the request.
+//! Otherwise the new voters might have no quorum, not even to revert the change. They must also have
+//! the files of the [inventory](super::inventory).
 
 use graven_frame::Kind;
-use graven_raft::{Follower, Index, NodeId, ProposeError, Tick};
+use graven_raft::{Follower, NodeId, ProposeError, Tick};
 
 use crate::context::{Context, ControlEntry};
 use crate::effect::{Answer, Now, Rejection, RequestId};
+use crate::membership::catch_up::CatchUps;
 use crate::membership::change::{ChangeRefused, MemberChange};
 use crate::membership::inventory::{Inventory, OnLoss};
 use crate::membership::{MemberRole, Members};
 use crate::replicate::follower_lag::entries_lacking;
 
-/// Maximum replication lag, in bytes, at which a learner may be promoted to voter. A healthy
-/// follower normally has this many bytes in flight anyway. On a long network path, the bytes in
-/// transit are allowed on top.
-pub(crate) const PROMOTE_LAG_BYTES: u64 = 1 << 20;
-/// Interval between samples of the log's growth: a tenth of the shortest sensible election timeout.
-const SAMPLE_EVERY_US: u64 = 10_000;
-/// Maximum number of samples of the log's growth. Together the samples cover more than five
-/// seconds, which is two election timeouts at a round trip of 600 ms.
-const SAMPLES_MAX: usize = 512;
 /// While a membership change waits for the new voters to fetch snapshots and archive files, the
 /// leader checks their progress at most this often. Followers do not report more often.
 const RECHECK_US: u64 = 50_000;
-
-/// Samples of this leader's log growth, to express a follower's lag in bytes and time.
-#[derive(Debug, Default)]
-pub(crate) struct Growth {
-    /// Bytes added to the log since startup, including truncated entries.
-    bytes: u64,
-    notes: VecDeque<Note>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Note {
-    at: Tick,
-    last: Index,
-    bytes: u64,
-}
-
-/// Upper bound of a follower's lag.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Lag {
-    bytes: u64,
-    us: u64,
-}
-
-impl Growth {
-    pub(crate) fn grew(&mut self, bytes: usize) {
-        self.bytes += bytes as u64;
-    }
-
-    /// Discards the samples of the log's growth when this node becomes leader, because old samples
-    /// may refer to truncated entries.
-    pub(crate) fn forget(&mut self) {
-        self.notes.clear();
-    }
-
-    pub(crate) fn note(&mut self, at: Tick, last: Index) {
-        let due = self.notes.back().is_none_or(|note| at.since(note.at) >= SAMPLE_EVERY_US && note.last != last);
-        if !due {
-            return;
-        }
-        if self.notes.len() == SAMPLES_MAX {
-            self.notes.pop_front();
-        }
-        self.notes.push_back(Note { at, last, bytes: self.bytes });
-    }
-
-    /// The lag of a follower that has all entries up to `matched`, while the leader's log ends at
-    /// `last`. `None` if the follower is further behind than the oldest sample of the log's growth.
-    fn lag(&self, now: Tick, matched: Index, last: Index) -> Option<Lag> {
-        if matched >= last {
-            return Some(Lag { bytes: 0, us: 0 });
-        }
-        let note = self.notes.iter().rev().find(|note| note.last <= matched)?;
-        Some(Lag { bytes: self.bytes - note.bytes, us: now.since(note.at) })
-    }
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct MembershipChange {
@@ -98,7 +33,7 @@ pub(crate) struct MembershipChange {
     /// The client request for a membership change that is answered once the current joint
     /// membership is completed.
     pub(crate) joint: Option<RequestId>,
-    pub(crate) growth: Growth,
+    catch_ups: CatchUps,
 }
 
 #[derive(Debug)]
@@ -241,18 +176,10 @@ impl MembershipChange {
         let last = ctx.log.last().index;
         for joining in next.nodes.iter().filter(|member| member.role == MemberRole::Joining) {
             let follower = follower(ctx, joining.id);
-            let lag = follower.and_then(|follower| self.growth.lag(now.tick, follower.matched, last));
             let timeout_us = ctx.core.peer_timeout_us(NodeId(joining.id));
-            let max_bytes = PROMOTE_LAG_BYTES + ctx.core.path_bytes(NodeId(joining.id));
             let alive = follower.is_some_and(|follower| now.tick.since(follower.heard) < timeout_us);
 
-            // When the links are saturated, the voters themselves are far from the end of the log.
-            // A learner then only has to be near the commit index.
-            let quorum_lag = self.growth.lag(now.tick, ctx.committed, last).unwrap_or(Lag { bytes: 0, us: 0 });
-            let near = lag
-                .is_some_and(|lag| lag.bytes <= quorum_lag.bytes + max_bytes && lag.us <= quorum_lag.us + timeout_us);
-
-            if !(alive && near) {
+            if !(alive && self.catch_ups.has_caught_up(&ctx.core, now.tick, NodeId(joining.id))) {
                 let name = joining.name.clone();
                 return Err(match follower.and_then(|follower| entries_lacking(&follower, last)) {
                     Some(entries) => ChangeRefused::Behind { name, entries, alive },
@@ -275,6 +202,7 @@ impl MembershipChange {
     /// Fails the pending membership request after a loss of leadership. The next leader may still
     /// complete or undo a change that is in the log.
     pub(crate) fn deposed(&mut self, ctx: &mut Context, rejection: &Rejection) {
+        self.catch_ups = CatchUps::default();
         if let Some(asking) = self.asking.take() {
             let not_leader = ctx.not_leader();
             ctx.replies.ready.push((asking.request, Err(not_leader)));
@@ -284,11 +212,10 @@ impl MembershipChange {
         }
     }
 
-    /// Samples the log's growth while there are learners, to decide later whether a learner has
-    /// caught up.
-    pub(crate) fn note_growth(&mut self, ctx: &Context, now: Tick) {
-        if ctx.leads() && !ctx.core.membership().learners.is_empty() {
-            self.growth.note(now, ctx.log.last().index);
+    /// Follows the progress of the learners, to decide later whether they have caught up.
+    pub(crate) fn watch_learners(&mut self, ctx: &Context, now: Tick) {
+        if ctx.leads() {
+            self.catch_ups.update(&ctx.core, now);
         }
     }
 }
@@ -325,36 +252,5 @@ pub(crate) fn not_changed(error: &ProposeError) -> Rejection {
         ProposeError::Transferring { .. } => Rejection::Transferring,
         ProposeError::NotLeader { leader } => Rejection::NotLeader { leader: *leader },
         _ => Rejection::MembersChanging,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lag_is_told_from_the_newest_note_that_the_follower_has_reached() {
-        let mut growth = Growth::default();
-        assert_eq!(growth.lag(Tick(0), Index::ZERO, Index(5)), None, "nothing was noted");
-        growth.note(Tick(0), Index(5));
-        growth.grew(1000);
-        growth.note(Tick(SAMPLE_EVERY_US), Index(6));
-        growth.grew(10);
-        growth.note(Tick(SAMPLE_EVERY_US + 1), Index(7));
-        assert_eq!(growth.notes.len(), 2, "too soon for another note");
-        let now = Tick(3 * SAMPLE_EVERY_US);
-        assert_eq!(growth.lag(now, Index(7), Index(7)), Some(Lag { bytes: 0, us: 0 }));
-        assert_eq!(growth.lag(now, Index(6), Index(7)), Some(Lag { bytes: 10, us: 2 * SAMPLE_EVERY_US }));
-        assert_eq!(growth.lag(now, Index(5), Index(7)), Some(Lag { bytes: 1010, us: 3 * SAMPLE_EVERY_US }));
-        assert_eq!(growth.lag(now, Index(4), Index(7)), None, "further behind than was noted");
-    }
-
-    #[test]
-    fn notes_are_bounded() {
-        let mut growth = Growth::default();
-        for at in 0..1000 {
-            growth.note(Tick(at * SAMPLE_EVERY_US), Index(at));
-        }
-        assert_eq!(growth.notes.len(), SAMPLES_MAX);
     }
 }

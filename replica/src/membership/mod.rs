@@ -13,6 +13,7 @@
 //! - **A member that has moved**: `change.rs`. Elsewhere: `node/src/addresses/moved_members.rs`
 //!   asks the leader to write its new addresses.
 
+pub(crate) mod catch_up;
 pub mod change;
 pub(crate) mod change_members;
 pub(crate) mod feature_level;
