@@ -11,6 +11,8 @@
 //! Otherwise the new voters might have no quorum, not even to revert the change. They must also have
 //! the files of the [inventory](super::inventory).
 
+use std::collections::BTreeSet;
+
 use graven_frame::Kind;
 use graven_raft::{Follower, NodeId, ProposeError, Tick};
 
@@ -18,13 +20,16 @@ use crate::context::{Context, ControlEntry};
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::membership::catch_up::CatchUps;
 use crate::membership::change::{ChangeRefused, MemberChange};
-use crate::membership::inventory::{Inventory, OnLoss};
+use crate::membership::inventory::{Inventory, OnLoss, Wait};
 use crate::membership::{MemberRole, Members};
 use crate::replicate::follower_lag::entries_lacking;
 
 /// While a membership change waits for the new voters to fetch snapshots and archive files, the
 /// leader checks their progress at most this often. Followers do not report more often.
 const RECHECK_US: u64 = 50_000;
+/// A change of voters stops waiting for files when nobody has asked for it for this long. The
+/// command asks again within seconds, even over the longest path.
+const WAIT_LAPSES_US: u64 = 10_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct MembershipChange {
@@ -34,6 +39,8 @@ pub(crate) struct MembershipChange {
     /// membership is completed.
     pub(crate) joint: Option<RequestId>,
     catch_ups: CatchUps,
+    /// The change that waits for files, and when that wait lapses.
+    wait: Option<(Wait, Tick)>,
 }
 
 #[derive(Debug)]
@@ -48,22 +55,6 @@ struct Asking {
     /// The earliest time at which to check again whether the new voters have the required snapshots
     /// and archive files.
     recheck_at: Tick,
-}
-
-impl Asking {
-    /// Checks that enough voters of the membership `next` are alive, and have the required
-    /// snapshots and archive files.
-    fn check(
-        &mut self,
-        ctx: &Context,
-        inventory: Inventory<'_>,
-        now: Tick,
-        next: &Members,
-    ) -> Result<(), ChangeRefused> {
-        check_alive(ctx, self.round, next)?;
-        self.recheck_at = now.after(RECHECK_US);
-        inventory.check_voters(ctx, now, next, self.on_loss)
-    }
 }
 
 impl MembershipChange {
@@ -153,7 +144,7 @@ impl MembershipChange {
     ) -> Option<(RequestId, Members)> {
         let mut asking = self.asking.take_if(|asking| now.tick >= asking.recheck_at.min(asking.until))?;
         let rejection = match self.validate(ctx, now, &asking.change) {
-            Ok(Some(next)) => match asking.check(ctx, inventory, now.tick, &next) {
+            Ok(Some(next)) => match self.check_voters(&mut asking, ctx, inventory, now.tick, &next) {
                 Ok(()) => return Some((asking.request, next)),
                 Err(_) if now.tick < asking.until => {
                     self.asking = Some(asking);
@@ -168,6 +159,37 @@ impl MembershipChange {
         };
         ctx.answer(asking.request, Err(rejection));
         None
+    }
+
+    /// Checks that enough voters of the membership `next` are alive, and have the required
+    /// snapshots and archive files.
+    fn check_voters(
+        &mut self,
+        asking: &mut Asking,
+        ctx: &Context,
+        inventory: Inventory<'_>,
+        now: Tick,
+        next: &Members,
+    ) -> Result<(), ChangeRefused> {
+        check_alive(ctx, asking.round, next)?;
+        asking.recheck_at = now.after(RECHECK_US);
+
+        let voters = next.membership().voters;
+        let wait = self.wait.take().filter(|(wait, lapses)| wait.voters == voters && now < *lapses);
+        let wait = wait.map(|(wait, _)| wait);
+        let checked = inventory.check_voters(ctx, now, next, asking.on_loss, wait.as_ref());
+
+        if let Err(ChangeRefused::Lacks { .. }) = checked {
+            let wait = wait.unwrap_or_else(|| inventory.begin_wait(voters));
+            self.wait = Some((wait, now.after(WAIT_LAPSES_US)));
+        }
+        checked
+    }
+
+    /// The voters after the change that waits for files. A majority of them must have a new
+    /// snapshot too, before it is committed.
+    pub(crate) fn awaited_voters(&self, now: Tick) -> Option<&BTreeSet<NodeId>> {
+        self.wait.as_ref().filter(|(_, lapses)| now < *lapses).map(|(wait, _)| &wait.voters)
     }
 
     /// Checks that each new voter has nearly the whole log. Otherwise appends would have to wait
@@ -203,6 +225,7 @@ impl MembershipChange {
     /// complete or undo a change that is in the log.
     pub(crate) fn deposed(&mut self, ctx: &mut Context, rejection: &Rejection) {
         self.catch_ups = CatchUps::default();
+        self.wait = None;
         if let Some(asking) = self.asking.take() {
             let not_leader = ctx.not_leader();
             ctx.replies.ready.push((asking.request, Err(not_leader)));

@@ -6,12 +6,17 @@
 //! Whatever is added during or after the change needs a majority of the new voters anyway.
 //! The removal of a learner waits only while the learner may have the last copy of a file.
 //!
+//! An application may renew a snapshot faster than a joining node fetches it. So once a change
+//! [waits](Wait) for a snapshot, later ones are treated as if the change were made: each needs a
+//! majority of the new voters to be committed, and the joining node may lack it.
+//!
 //! A plain daemon in a cluster of embedded machines never has their state. It may become a voter,
 //! but does not count towards that majority.
 //!
 //! The leader judges by the [reports](crate::replicate::follower_report) of the running members.
 //! A member that is down does not count, because its disk may be gone.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use graven_protocol::inventory::{Shortfall, rebuilds_machine};
@@ -33,6 +38,16 @@ use crate::replicate::follower_report::{FollowerReports, MachineState, missing_f
 pub(crate) enum OnLoss {
     Refuse,
     Proceed,
+}
+
+/// A change of voters that the leader has refused for a missing snapshot or state, and that its
+/// caller keeps asking for.
+#[derive(Debug)]
+pub(crate) struct Wait {
+    /// The voters after the change.
+    pub(crate) voters: BTreeSet<NodeId>,
+    /// Ids of the snapshots that were current when the wait began.
+    snapshots: BTreeSet<u64>,
 }
 
 /// The leader's view of which members have the snapshots and archive files that every node must
@@ -68,14 +83,20 @@ impl<'a> Inventory<'a> {
         Inventory { reports, tables }
     }
 
+    pub(crate) fn begin_wait(self, voters: BTreeSet<NodeId>) -> Wait {
+        Wait { voters, snapshots: self.tables.kept_snapshots().map(|(_, id)| id).collect() }
+    }
+
     /// Checks that all required snapshots and archive files are held by each joining member of
-    /// `next`, and by a majority of the voters of `next`.
+    /// `next`, and by a majority of the voters of `next`. A joining member may lack the snapshots
+    /// that are newer than `wait`.
     pub(crate) fn check_voters(
         self,
         ctx: &Context,
         now: Tick,
         next: &Members,
         on_loss: OnLoss,
+        wait: Option<&Wait>,
     ) -> Result<(), ChangeRefused> {
         let items = self.items(ctx);
         if items.is_empty() {
@@ -100,15 +121,19 @@ impl<'a> Inventory<'a> {
                     Holding::Unknown | Holding::Down => item.files(),
                     Holding::NoMachine => 0,
                 };
-                (files > *lost).then(|| item.lacked_by(member, files))
+                (files > *lost).then_some((*item, files))
             });
 
-            match lacks.next() {
+            let required = lacks.clone().find(|(item, _)| !wait.is_some_and(|wait| wait.excuses(*item)));
+            if let Some((item, files)) = required.filter(|_| member.role == MemberRole::Joining) {
+                return Err(item.lacked_by(member, files));
+            }
+
+            match lacks.next().map(|(item, files)| item.lacked_by(member, files)) {
                 None if needs_machines && self.holding(ctx, now, member, Item::MachineState) == Holding::NoMachine => {
                     daemon = Some(ChangeRefused::NoMachine { name: member.name.clone() });
                 }
                 None => complete += 1,
-                Some(refusal) if member.role == MemberRole::Joining => return Err(refusal),
                 Some(refusal) if awaited.is_none() || is_running(ctx, now, member) => awaited = Some(refusal),
                 Some(_) => {}
             }
@@ -246,6 +271,12 @@ impl<'a> Inventory<'a> {
                 missing.map_or(Holding::Unknown, Holding::Lacks)
             }
         }
+    }
+}
+
+impl Wait {
+    fn excuses(&self, item: Item<'_>) -> bool {
+        matches!(item, Item::Snapshot { id, .. } if !self.snapshots.contains(&id))
     }
 }
 

@@ -139,8 +139,9 @@ impl Replica {
     /// Returns whether an entry was proposed.
     #[inline]
     pub(crate) fn propose_for_features(&mut self, now: Now) -> bool {
+        let next_voters = self.membership_change.awaited_voters(now.tick);
         if let Some((snapshot, entry)) =
-            self.features.snapshot_files.next_commit(&self.ctx, &self.reports, &self.tables)
+            self.features.snapshot_files.next_commit(&self.ctx, &self.reports, &self.tables, next_voters)
         {
             let Ok(index) = self.propose(now, entry) else { return false };
             self.features.snapshot_files.committed(&mut self.ctx, index, snapshot);

@@ -248,13 +248,15 @@ impl SnapshotFiles {
         });
     }
 
-    /// Finds an uploaded snapshot whose file a majority of the voters now stores. Returns that
-    /// snapshot, and the log entry that commits the snapshot under its name.
+    /// Finds an uploaded snapshot whose file a majority of the voters now stores, and a majority of
+    /// the `next_voters` of a change that waits. Returns that snapshot, and the log entry that
+    /// commits the snapshot under its name.
     pub(crate) fn next_commit(
         &self,
         ctx: &Context,
         reports: &FollowerReports,
         tables: &Tables,
+        next_voters: Option<&BTreeSet<NodeId>>,
     ) -> Option<(SnapshotMeta, ControlEntry)> {
         if !ctx.leads() || !ctx.knows_its_term() {
             return None;
@@ -262,7 +264,7 @@ impl SnapshotFiles {
         let catalogue = &tables.snapshots;
         let (name, snapshot) = catalogue.visible().iter().find_map(|(name, named)| {
             let offered = named.offered.filter(|offered| !catalogue.is_committing(offered.id))?;
-            self.is_held_by_majority(ctx, reports, offered.id).then(|| (name.to_owned(), offered))
+            self.is_held_by_majority(ctx, reports, next_voters, offered.id).then(|| (name.to_owned(), offered))
         })?;
         let command = SnapshotCommand::Commit(name, snapshot.id);
         Some((snapshot, ControlEntry::new(Kind::Snapshot, command.encode())))
@@ -296,13 +298,22 @@ impl SnapshotFiles {
         }
     }
 
-    fn is_held_by_majority(&self, ctx: &Context, reports: &FollowerReports, id: u64) -> bool {
+    fn is_held_by_majority(
+        &self,
+        ctx: &Context,
+        reports: &FollowerReports,
+        next_voters: Option<&BTreeSet<NodeId>>,
+        id: u64,
+    ) -> bool {
         let holds = |node: NodeId| {
             if node == ctx.id() {
                 return self.held.contains(&id);
             }
             reports.heard().get(&node).is_some_and(|heard| heard.report.held.binary_search(&id).is_ok())
         };
+        if next_voters.is_some_and(|voters| 2 * voters.iter().filter(|voter| holds(**voter)).count() <= voters.len()) {
+            return false;
+        }
         quorum::agreed(ctx.core.membership(), holds)
     }
 
