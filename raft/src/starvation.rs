@@ -3,7 +3,11 @@
 //! A link that loses only large packets passes every check of liveness, and commits nothing. A
 //! follower *starves* if it answers heartbeats, is neither full nor syncing, lacks entries, and has
 //! got no byte of them for [`STARVED_US`]. The leader steps down if starving followers block every
-//! quorum, while the followers could form one without it.
+//! quorum, while the followers that answer could form one without it.
+//!
+//! If too few answer, the others are probably down, and stepping down would only interrupt reads.
+//! But they may just be unable to connect over the bad link, so the leader tries it after
+//! [`STARVED_ALONE_US`].
 //!
 //! One large entry can take minutes on a slow link, and only the driver sees its bytes arrive. So
 //! the rule applies only to drivers that call both methods here.
@@ -15,6 +19,8 @@ use crate::types::{NodeId, Role, Tick};
 
 /// Much longer than the retransmissions on the longest path that a cluster supports.
 const STARVED_US: u64 = 10_000_000;
+/// The same, if the leader knows of no majority without it.
+const STARVED_ALONE_US: u64 = 60_000_000;
 /// How long a leader that has given way starts no election. Its log is the longest, so it would win
 /// again. The others need some syncs to elect one of themselves.
 const CAMPAIGN_PAUSE_US: u64 = 10_000_000;
@@ -49,19 +55,21 @@ impl Core {
 
     fn is_blocked_by_links(&self) -> bool {
         let membership = self.log.membership();
-        let starves = |follower: &Progress| self.now.since(follower.fed_at) >= STARVED_US;
-        if !self.progress.iter().any(|follower| starves(follower) && membership.is_voter(follower.node)) {
-            return false;
-        }
-
         let ready = |node: NodeId| {
             let follower = self.follower_at(node).map(|at| &self.progress[at]);
             follower.filter(|follower| self.is_ready(follower))
         };
+
+        let has_successors = quorum::agreed(membership, |node| ready(node).is_some());
+        let patience_us = if has_successors { STARVED_US } else { STARVED_ALONE_US };
+        let starves = |follower: &Progress| self.now.since(follower.fed_at) >= patience_us;
+        if !self.progress.iter().any(|follower| starves(follower) && membership.is_voter(follower.node)) {
+            return false;
+        }
+
         // A checkpoint would take the same bad link as the entries.
         let is_fed = |follower: &Progress| !starves(follower) && follower.state != ProgressState::Snapshot;
-        let can_commit = quorum::agreed(membership, |node| node == self.config.id || ready(node).is_some_and(is_fed));
-        !can_commit && quorum::agreed(membership, |node| ready(node).is_some())
+        !quorum::agreed(membership, |node| node == self.config.id || ready(node).is_some_and(is_fed))
     }
 
     fn is_ready(&self, follower: &Progress) -> bool {

@@ -5,7 +5,7 @@ use crate::client::Writer;
 use crate::cluster::{Cluster, Event};
 use crate::faults::Fault;
 
-/// The longest pause of a disk. A leader hands over after twice this time.
+/// The longest pause of a disk. Beside fast followers, a leader hands over after twice this time.
 pub(crate) const PAUSE_MAX_US: u64 = 500_000;
 /// The mean time between two pauses, in the profiles whose nodes crash.
 pub(crate) const PAUSE_EVERY_US: u64 = 700_000;

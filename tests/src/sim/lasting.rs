@@ -15,7 +15,7 @@
 use graven_raft::Index;
 use graven_replica::features::snapshots::table::SnapshotMeta;
 use graven_replica::membership::MemberRole;
-use graven_replica::membership::change::MemberChange;
+use graven_replica::membership::change::{MemberChange, VOTERS_MAX};
 
 use crate::check::{Checked, violated};
 use crate::cluster::{Cluster, Event};
@@ -48,11 +48,13 @@ impl Cluster {
 
         let majority = self.freeze_faults();
         let term = self.highest_term();
-        self.await_commit(self.commit_limit_us())?;
+        let faults_end_us = self.now_us + FAULTS_LINGER_US;
+        self.await_commit(self.commit_limit_us() + self.links_allowance_us(&majority))?;
         if self.highest_term() > term + TERMS_MAX {
             return violated("liveness", format!("a commit took the terms {term} to {}", self.highest_term()));
         }
 
+        self.run_for(faults_end_us.saturating_sub(self.now_us))?;
         self.keep_leader_under_load(&majority)?;
         self.transfer_between_equals(&majority)?;
         self.add_voter(&majority)?;
@@ -203,7 +205,8 @@ impl Cluster {
         2 * faster.filter(|node| node.id != leader).count() > members.len()
     }
 
-    /// Checks a transfer within the majority. With unequal disks, faster nodes may win the election.
+    /// Checks a transfer within the majority. With unequal disks, faster nodes may win the
+    /// election.
     fn transfer_between_equals(&mut self, majority: &Majority) -> Checked {
         let are_equal = self.nodes.iter().all(|node| node.slow_sync_us == self.slowest_sync_us());
         let Some(leader) = self.leader().filter(|leader| are_equal && majority.nodes.contains(leader)) else {
@@ -232,6 +235,7 @@ impl Cluster {
             (1..majority.spare).find(|node| !majority.nodes.contains(node) && self.node(*node).process.is_none());
         let vote = match dead {
             Some(old) => MemberChange::Replace { old: format!("n{old}"), new: new.name.clone() },
+            None if majority.spare > VOTERS_MAX as u64 => return Ok(()),
             None => MemberChange::Promote { name: new.name.clone() },
         };
 
@@ -273,6 +277,13 @@ impl Cluster {
         self.leader().map_or(Ok(()), |leader| self.append_from_outside(leader, records(1, 20)).map(drop))
     }
 
+    /// The time after which the leaders outside `majority` that lose large packets have given way.
+    fn links_allowance_us(&self, majority: &Majority) -> u64 {
+        let is_cut = |node: u64, peer: &u64| self.network.is_cut(node, *peer) || self.network.is_cut(*peer, node);
+        let lossy = (1..majority.spare).filter(|node| self.network.loses_large_packets(*node));
+        lossy.map(|node| if majority.nodes.iter().any(|peer| is_cut(node, peer)) { ALONE_US } else { LINKS_US }).sum()
+    }
+
     fn commit_limit_us(&self) -> u64 {
         COMMIT_SYNCS * self.slowest_sync_us() + COMMIT_US
     }
@@ -302,8 +313,12 @@ const SLOW_PACE: u64 = 40;
 
 /// Allows for two elections and a follower that installs a checkpoint.
 const COMMIT_SYNCS: u64 = 20;
-/// Allows for a paused process, and for the 10 s after which a leader gives way for its links.
-const COMMIT_US: u64 = 16_000_000;
+const COMMIT_US: u64 = FAULTS_LINGER_US + 2_000_000;
+/// A paused process or a slow sync of the faulty time may last this long, and cost a hand-over.
+const FAULTS_LINGER_US: u64 = 5_000_000;
+/// When a leader gives way for its links, if it reaches the majority, and if it does not.
+const LINKS_US: u64 = 10_000_000;
+const ALONE_US: u64 = 60_000_000;
 const TERMS_MAX: u64 = 8;
 /// Together longer than a leader with a slow disk needs to decide on a hand-over.
 const STEADY_SYNCS: u64 = 8;

@@ -155,6 +155,10 @@ impl Network {
         self.narrow[from as usize][to as usize] = true;
     }
 
+    pub(crate) fn loses_large_packets(&self, from: u64) -> bool {
+        self.narrow[from as usize].contains(&true)
+    }
+
     /// Heals the cuts between two nodes, in both directions.
     pub(crate) fn mend(&mut self, one: u64, other: u64) {
         for (from, to) in [(one as usize, other as usize), (other as usize, one as usize)] {
