@@ -15,7 +15,8 @@ pub struct Config {
     /// grow with the round-trip times that the driver reports to [`crate::Core::set_round_trip`].
     pub election_us: u64,
     /// How long an append may stay unanswered before the leader falls back to probing the
-    /// follower's log. Default 500 ms. An append that the follower is still syncing may take longer.
+    /// follower's log. Default 500 ms. An append that the follower is still syncing may take
+    /// longer.
     pub append_timeout_us: u64,
     /// How long a read waits for a quorum to confirm the leader. Default 1 s.
     pub read_timeout_us: u64,
@@ -106,7 +107,8 @@ pub struct ConfigError {
 /// The Raft state read from disk at startup. All of it must be durable.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Restored {
-    /// The term and vote that were last persisted.
+    /// The term and vote that were last persisted. If the log ends in a later term, the core starts
+    /// in that term, and grants no vote in it.
     pub hard_state: HardState,
     /// The first index in the log: the one after `base`.
     pub first: Index,

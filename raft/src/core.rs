@@ -97,13 +97,19 @@ impl Core {
         let log = Log::restore(&restored);
         let commit = restored.commit.min(log.last()).max(log.base().index);
 
+        // A term below the log's last one is outdated. The node may have voted in the log's term,
+        // so it acts as if it had.
+        let last_term = log.last_id().term;
+        let is_outdated = restored.hard_state.term < last_term;
+        let hard = if is_outdated { HardState { term: last_term, vote: Some(config.id) } } else { restored.hard_state };
+
         let mut core = Core {
             config,
             rng,
             now,
             outputs: VecDeque::new(),
-            reported: ReportedRole { role: Role::Follower, term: restored.hard_state.term, leader: None },
-            hard: restored.hard_state,
+            reported: ReportedRole { role: Role::Follower, term: hard.term, leader: None },
+            hard,
             role: Role::Follower,
             leader: None,
             commit,

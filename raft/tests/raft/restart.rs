@@ -27,3 +27,15 @@ fn a_follower_restarted_under_the_same_leader_learns_the_commit_index_without_ne
         assert!(cluster.appends.is_empty(), "seed {seed}: {:?}", cluster.appends);
     }
 }
+
+/// A driver may have stored entries and lost the term in which it voted for their leader.
+#[test]
+fn a_node_whose_stored_term_is_below_its_log_grants_no_vote_up_to_the_logs_term() {
+    let mut core = core_of(3, &[1, 5], hard(2));
+
+    for (term, is_granted) in [(3, false), (5, false), (6, true)] {
+        core.receive(Tick(1), n(2), Message::Vote { term: Term(term), last: id(2, 5), transfer: false });
+        let has_persisted = drain(&mut core).iter().any(|output| matches!(output, Output::Persist(_)));
+        assert_eq!((core.hard_state().vote == Some(n(2)), has_persisted), (is_granted, is_granted), "term {term}");
+    }
+}
