@@ -60,7 +60,8 @@ impl Core {
     }
 
     /// How long `follower` took from the sending of its latest entries to their acknowledgement, up
-    /// to the slowest sync that a cluster must bear. 0 unless this node leads and `follower` is alive.
+    /// to the slowest sync that a cluster must bear. 0 unless this node leads and `follower` is
+    /// alive.
     #[doc(hidden)]
     #[must_use]
     pub fn store_time_us(&self, follower: NodeId) -> u64 {

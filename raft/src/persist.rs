@@ -15,8 +15,8 @@ use crate::paths::SYNC_MAX_US;
 use crate::quorum;
 use crate::types::{Index, NodeId, Role, Term, Tick};
 
-/// A leader's disk may take this long for a write, whatever the other disks do. A write can wait for
-/// two syncs, its own and the one in progress.
+/// A leader's disk may take this long for a write, whatever the other disks do. A write can wait
+/// for two syncs, its own and the one in progress.
 const HUNG_MIN_US: u64 = SYNC_MAX_US * 5 / 2;
 
 /// A disk write that the driver has not yet reported as durable.

@@ -262,7 +262,8 @@ impl Progress {
         self.received = index;
     }
 
-    /// Whether the oldest append in flight has arrived, so that only the follower's sync is missing.
+    /// Whether the oldest append in flight has arrived, so that only the follower's sync is
+    /// missing.
     pub(crate) fn is_syncing(&self) -> bool {
         self.inflight.front().is_some_and(|sent| sent.last <= self.received)
     }

@@ -318,8 +318,8 @@ impl Core {
         follower.paused_until = follower.paused_until.filter(|until| now < *until);
     }
 
-    /// Renews the deadlines of a follower that is still syncing an overdue append. Sends it an empty
-    /// append, whose answer replaces the acknowledgement if that was lost.
+    /// Renews the deadlines of a follower that is still syncing an overdue append. Sends it an
+    /// empty append, whose answer replaces the acknowledgement if that was lost.
     fn maybe_ask_again(&mut self, at: usize) {
         let follower = &self.progress[at];
         let is_overdue = follower.inflight.front().is_some_and(|sent| self.now >= sent.deadline);

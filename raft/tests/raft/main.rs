@@ -30,6 +30,8 @@ mod replication;
 #[cfg(test)]
 mod restart;
 #[cfg(test)]
+mod slow_disks;
+#[cfg(test)]
 mod snapshot;
 #[cfg(test)]
 mod transfer;

@@ -506,14 +506,16 @@ fn a_leader_whose_disk_stalls_hands_over() {
 }
 
 #[test]
-fn a_stalled_leader_without_an_up_to_date_follower_steps_down() {
+fn a_hung_leader_without_a_faster_majority_steps_down_after_five_seconds() {
     let (mut cluster, leader, others) = establish(3, 10);
     for &node in &others {
         cluster.set_sync(node, 3_600_000 * MS);
     }
     cluster.set_sync(leader, 3_600_000 * MS);
     cluster.propose(leader).unwrap();
-    cluster.run_for(1_400 * MS);
+    cluster.run_for(4_900 * MS);
+    assert_eq!(cluster.leader(), Some(leader));
+    cluster.run_for(500 * MS);
     assert_eq!(cluster.leader(), None);
 }
 

@@ -1,0 +1,208 @@
+//! Disks whose syncs outlast the timeouts, and links that lose a leader's entries.
+
+use graven_raft::*;
+
+use crate::harness::*;
+
+const SECOND: u64 = 1_000 * MS;
+const VOTE: Message = Message::VoteReply { term: Term(2), granted: true };
+const PRE_VOTE: Message = Message::PreVoteReply { term: Term(1), campaign: Term(2), granted: true };
+/// After the election timeout of [`timed_out_candidate`].
+const LATE: Tick = Tick(2 * SECOND);
+
+/// Node 1 of five, which has stood for term 2, has the vote of node 2, and asks for pre-votes
+/// again.
+fn timed_out_candidate() -> Core {
+    let mut core = core_of(5, &[1], hard(1));
+    core.tick(Tick(SECOND));
+    core.receive(Tick(SECOND), n(2), PRE_VOTE);
+    core.receive(Tick(SECOND), n(3), PRE_VOTE);
+    let outputs = drain(&mut core);
+    sync(&mut core, Tick(SECOND), &outputs);
+    core.receive(Tick(SECOND), n(2), VOTE);
+
+    core.tick(LATE);
+    assert_eq!((core.role(), core.term()), (Role::PreCandidate, Term(2)));
+    core
+}
+
+/// Whether a candidate wins with a late vote, after its timeout and `event`.
+fn wins_after(event: impl FnOnce(&mut Core)) -> bool {
+    let mut core = timed_out_candidate();
+    event(&mut core);
+    core.receive(LATE, n(3), VOTE);
+    core.role() == Role::Leader
+}
+
+fn grants_pre_vote(core: &mut Core, now: Tick) -> bool {
+    let _ = drain(core);
+    core.receive(now, n(3), Message::PreVote { term: core.term(), campaign: core.term().next(), last: id(1, 1) });
+    let is_grant =
+        |output: &Output| matches!(output, Output::Send { message: Message::PreVoteReply { granted: true, .. }, .. });
+    drain(core).iter().any(is_grant)
+}
+
+/// Three nodes with a leader, whose syncs then take these times: the leader's, and the followers'.
+fn with_syncs(leader_us: u64, followers_us: u64) -> (Cluster, u64, Vec<u64>) {
+    let mut cluster = Cluster::new(3, 5);
+    let (leader, others) = cluster.elect_and_others();
+    cluster.run_for(100 * MS);
+
+    cluster.set_sync(leader, leader_us);
+    others.iter().for_each(|node| cluster.set_sync(*node, followers_us));
+    (cluster, leader, others)
+}
+
+#[test]
+fn a_vote_counts_after_the_candidates_timeout() {
+    assert!(wins_after(|_| ()));
+    assert!(wins_after(|core| core.tick(LATE.after(10 * SECOND))), "after several timeouts");
+}
+
+#[test]
+fn a_ballot_closes_when_the_candidate_learns_of_a_leader() {
+    assert!(!wins_after(|core| {
+        core.receive(LATE, n(5), Message::Heartbeat { term: Term(2), commit: Index(0), round: 1 });
+        core.tick(LATE.after(SECOND));
+        assert_eq!(core.role(), Role::PreCandidate);
+    }));
+}
+
+#[test]
+fn a_ballot_closes_when_the_candidate_abstains() {
+    assert!(!wins_after(|core| {
+        core.abstain(LATE, true);
+        core.abstain(LATE, false);
+        core.tick(LATE.after(SECOND));
+    }));
+}
+
+#[test]
+fn a_ballot_closes_with_its_term() {
+    let mut core = timed_out_candidate();
+    for voter in [4, 5] {
+        core.receive(LATE, n(voter), Message::PreVoteReply { term: Term(2), campaign: Term(3), granted: true });
+    }
+    let outputs = drain(&mut core);
+    sync(&mut core, LATE, &outputs);
+
+    core.receive(LATE, n(3), VOTE);
+    core.receive(LATE, n(4), Message::VoteReply { term: Term(3), granted: true });
+    assert_eq!((core.role(), core.term()), (Role::Candidate, Term(3)), "only node 4 has voted in term 3");
+}
+
+/// Another node has won term 2 and shrunk the cluster. Nodes 1 and 3 are a majority of the rest.
+#[test]
+fn a_ballot_closes_when_a_checkpoint_changes_the_members() {
+    assert!(!wins_after(|core| {
+        core.installed(LATE, id(9, 2), vec![(Index(9), Membership::of_voters([n(1), n(3), n(5)]))]);
+        core.tick(LATE.after(SECOND));
+    }));
+}
+
+#[test]
+fn a_leader_that_has_stepped_down_does_not_win_its_term_again() {
+    let mut core = timed_out_candidate();
+    core.receive(LATE, n(3), VOTE);
+    let outputs = drain(&mut core);
+    sync(&mut core, LATE, &outputs);
+    assert_eq!(core.role(), Role::Leader);
+
+    core.tick(LATE.after(SECOND));
+    core.tick(LATE.after(2 * SECOND));
+    core.receive(LATE.after(2 * SECOND), n(4), VOTE);
+    assert_eq!((core.role(), core.term()), (Role::PreCandidate, Term(2)));
+}
+
+#[test]
+fn a_node_refuses_pre_votes_while_it_syncs_its_vote() {
+    let mut core = core_of(3, &[1], hard(1));
+    core.receive(Tick(1), n(2), Message::Vote { term: Term(2), last: id(1, 1), transfer: false });
+    assert!(!grants_pre_vote(&mut core, LATE));
+
+    core.durable(LATE, Term(2), Index(1));
+    assert!(grants_pre_vote(&mut core, LATE));
+}
+
+#[test]
+fn a_node_that_has_voted_starts_no_term_with_earlier_pre_votes() {
+    let mut core = core_of(3, &[1], hard(2));
+    core.tick(LATE);
+    core.receive(LATE, n(2), Message::Vote { term: Term(2), last: id(1, 1), transfer: false });
+    core.receive(LATE, n(2), Message::PreVoteReply { term: Term(2), campaign: Term(3), granted: true });
+    assert_eq!(core.hard_state(), HardState { term: Term(2), vote: Some(n(2)) });
+}
+
+#[test]
+fn a_stalled_leader_stays_unless_a_majority_is_twice_as_fast() {
+    for (followers_us, stays) in [(2 * SECOND, true), (1_100 * MS, true), (800 * MS, false)] {
+        let (mut cluster, leader, _) = with_syncs(2 * SECOND, followers_us);
+        cluster.propose(leader).unwrap();
+        cluster.run_for(10 * SECOND);
+
+        assert!(cluster.leader().is_some());
+        assert_eq!(cluster.leader() == Some(leader), stays, "with followers that take {followers_us} us");
+    }
+}
+
+#[test]
+fn an_append_that_a_follower_syncs_is_not_taken_for_lost() {
+    let (mut cluster, leader, _) = with_syncs(MS, 2 * SECOND);
+    let last = cluster.propose(leader).unwrap().index;
+    let is_probed =
+        |cluster: &Cluster| cluster.core(leader).progress().any(|follower| follower.state == ProgressState::Probe);
+
+    assert!(!cluster.run_while(2_010 * MS, is_probed));
+    assert_eq!(cluster.core(leader).commit(), last);
+}
+
+#[test]
+fn a_transfer_waits_for_the_syncs_of_slow_disks() {
+    let (mut cluster, leader, others) = with_syncs(SECOND / 2, SECOND / 2);
+    cluster.propose(leader).unwrap();
+    cluster.run_for(2 * SECOND);
+
+    cluster.propose(leader).unwrap();
+    cluster.input(n(leader), |core, now| core.transfer(now, n(others[0]))).unwrap().unwrap();
+    cluster.run_for(5 * SECOND);
+    assert!(cluster.told(leader).contains(&Output::TransferDone { to: n(others[0]), ok: true }));
+}
+
+/// The second in which a leader steps down whose `followers` answer heartbeats and get no entry;
+/// `None` if it stays for 100 s. `reply` makes their answers.
+fn gives_way_at(followers: &[u64], mut reply: impl FnMut(&mut Core, Tick, NodeId) -> Message) -> Option<u64> {
+    let mut core = core_of(3, &[1], hard(1));
+    lead(&mut core, Tick(SECOND));
+
+    (0..1_000).map(|tenth| Tick(SECOND + tenth * 100 * MS)).find_map(|now| {
+        let outputs = drain(&mut core);
+        sync(&mut core, now, &outputs);
+        for &follower in followers {
+            let message = reply(&mut core, now, n(follower));
+            core.receive(now, n(follower), message);
+        }
+
+        core.tick(now);
+        core.maybe_give_way_for_links().then(|| now.0 / SECOND - 1)
+    })
+}
+
+fn heartbeat_reply(verified: u64, disk_full: bool) -> Message {
+    Message::HeartbeatReply { term: Term(2), round: 1, last: Index(verified), verified: Index(verified), disk_full }
+}
+
+#[test]
+fn a_leader_gives_way_only_if_no_byte_of_its_entries_arrives() {
+    let starving = |_: &mut Core, _, _| heartbeat_reply(0, false);
+    assert_eq!(gives_way_at(&[2, 3], starving), Some(10));
+    assert_eq!(gives_way_at(&[2], starving), Some(60), "the third node may be down");
+
+    assert_eq!(gives_way_at(&[2, 3], |_, _, _| heartbeat_reply(2, false)), None, "they are syncing");
+    assert_eq!(gives_way_at(&[2, 3], |_, _, _| heartbeat_reply(0, true)), None, "they are full");
+
+    let one_slow_link = |core: &mut Core, now, _| {
+        core.bytes_delivered(now, n(2));
+        heartbeat_reply(0, false)
+    };
+    assert_eq!(gives_way_at(&[2, 3], one_slow_link), None);
+}
