@@ -103,6 +103,15 @@ impl Replica {
         self.ctx.core.exclude_pause(now.tick, pause_us);
     }
 
+    /// Reports that the log's disk last completed a sync at the time `at`. A job may need several
+    /// syncs, and only the age of the current one tells whether the disk stalls.
+    pub fn sync_completed(&mut self, now: Now, at: Tick) {
+        if let Some(began) = self.ctx.core.oldest_unsynced().filter(|began| *began < at) {
+            self.slow_leader.on_partial_write(began);
+            self.ctx.core.exclude_pause(now.tick, at.since(began));
+        }
+    }
+
     /// The latest time at which [`Replica::tick`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Tick> {
@@ -127,6 +136,9 @@ impl Replica {
             _ => None,
         };
         self.stage_timer.received(from, &message, now.tick);
+        if matches!(message, Message::InstallReply { ok: false, .. }) {
+            self.pins.attempt_failed(from, now.tick);
+        }
 
         let is_acknowledgement = matches!(message, Message::AppendReply { .. });
         self.ctx.core.receive(now.tick, from, message);

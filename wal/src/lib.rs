@@ -41,6 +41,8 @@ pub use storage::disk::{
 };
 #[doc(hidden)]
 pub use storage::raw;
+#[doc(hidden)]
+pub use storage::sync_watch::watch_syncs;
 pub use types::{
     Counters, HardState, Identity, LogBase, Options, PrepareState, ReaderStats, Recovered, RecoveryReport, SyncMethod,
     TermRun, WalStats, Waypoint,

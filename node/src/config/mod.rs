@@ -118,7 +118,8 @@ pub struct RaftSection {
     pub heartbeat_ms: u64,
     /// Minimum election timeout; the maximum is twice this value.
     pub election_ms: u64,
-    /// A leader transfers its leadership when one write and its sync take longer than this.
+    /// A leader hands over when one sync takes longer than this, and the other nodes are much
+    /// faster.
     pub disk_stall_ms: u64,
 }
 

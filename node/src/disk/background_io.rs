@@ -23,11 +23,18 @@ pub(crate) struct LogActivity {
     /// When the log's last write and sync ended, in microseconds since `started`; 0 if there was
     /// none.
     ended_us: AtomicU64,
+    /// When the log thread last completed a sync of any file, in microseconds since `started`.
+    synced_us: AtomicU64,
 }
 
 impl Default for LogActivity {
     fn default() -> LogActivity {
-        LogActivity { started: Instant::now(), begun_us: AtomicU64::new(0), ended_us: AtomicU64::new(0) }
+        LogActivity {
+            started: Instant::now(),
+            begun_us: AtomicU64::new(0),
+            ended_us: AtomicU64::new(0),
+            synced_us: AtomicU64::new(0),
+        }
     }
 }
 
@@ -39,6 +46,16 @@ impl LogActivity {
     pub(crate) fn end(&self) {
         self.ended_us.store(self.now_us(), Ordering::Relaxed);
         self.begun_us.store(0, Ordering::Relaxed);
+    }
+
+    /// Makes each sync of the current thread count as the log's.
+    pub(crate) fn watch_syncs(self: Arc<Self>) {
+        graven_wal::watch_syncs(move || self.synced_us.store(self.now_us(), Ordering::Relaxed));
+    }
+
+    /// When the log thread last completed a sync; before the first one, when the node started.
+    pub(crate) fn last_sync(&self) -> Instant {
+        self.started + Duration::from_micros(self.synced_us.load(Ordering::Relaxed))
     }
 
     /// Removes a snapshot's file. While the log is being written, the file is removed in several

@@ -91,7 +91,7 @@ const FULL_RETRY: Duration = Duration::from_millis(200);
 /// How often the free space is measured while the log grows or little is free.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// A log write that takes this long causes a warning. By default, a leader whose disk stalls this
-/// long also gives up its leadership.
+/// long may also give up its leadership.
 const SLOW: Duration = Duration::from_secs(1);
 /// Minimum interval between warnings about a slow disk.
 const SLOW_WARN_EVERY: Duration = Duration::from_secs(10);
@@ -145,6 +145,7 @@ pub(crate) fn start(
 /// The log thread's main loop. Ends when the log fails, or when `jobs` is closed; the latter closes
 /// the log cleanly.
 pub fn run(mut wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogReport>, measures: &LogMeasures) {
+    Arc::clone(&measures.activity).watch_syncs();
     let was_refused = block_writes_when_full(&mut wal, reports.clone());
     let mut thread = LogThread {
         wal,

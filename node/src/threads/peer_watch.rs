@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use graven_net::peer::{LinkStats, PeerStats};
+use graven_net::peer::{LinkStats, PeerPlane, PeerStats};
 use graven_net::server::{PeerHealth, SocketHealth};
 use graven_protocol::FollowerLag;
 use graven_raft::{Core, Follower, Index, NodeId, ProgressState, Tick};
@@ -25,6 +25,8 @@ pub(super) struct PeerWatch {
     /// The last time at which the commit index advanced, or no entry was uncommitted. Elections do
     /// not reset this time, so a stall is reported even if the leader keeps changing.
     progressed_at: Instant,
+    /// The last value of [`PeerPlane::full_packets_acked`] for each peer.
+    packets_acked: BTreeMap<NodeId, u64>,
 }
 
 impl PeerWatch {
@@ -34,16 +36,26 @@ impl PeerWatch {
             round_trips: metrics.histogram(PEER_ROUND_TRIP),
             commits: VecDeque::new(),
             progressed_at: Instant::now(),
+            packets_acked: BTreeMap::new(),
         }
     }
 
-    pub(super) fn sample(&mut self, replica: &mut Replica, stats: &PeerStats, now: Tick) {
+    pub(super) fn sample(&mut self, replica: &mut Replica, plane: &PeerPlane, now: Tick) {
+        let stats = &plane.stats();
+        self.packets_acked.retain(|node, _| stats.peers.contains_key(node));
+
         for (node, link) in &stats.peers {
             if let Some(control) = link.control {
                 replica.set_round_trip(*node, microseconds(control.rtt));
                 self.round_trips.record(control.rtt);
             }
             replica.set_window(*node, link.window_bytes());
+
+            let acked = plane.full_packets_acked(*node);
+            let acked_before = self.packets_acked.insert(*node, acked);
+            if acked > 0 && acked_before != Some(acked) {
+                replica.bytes_delivered(now, *node);
+            }
         }
 
         let core = replica.core();

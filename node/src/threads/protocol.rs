@@ -55,6 +55,7 @@ use crate::context::NodeContext;
 use crate::context::peer_status::PeerStatus;
 use crate::context::recent_elections::RecentElections;
 use crate::context::space_state::SpaceState;
+use crate::disk::background_io::LogActivity;
 use crate::errors::Fatal;
 use crate::requests::append_unit::Unit;
 use crate::requests::input::Input;
@@ -72,6 +73,7 @@ struct Protocol {
     stages: Arc<Stages>,
     peer_status: Arc<PeerStatus>,
     peer_watch: PeerWatch,
+    log_activity: Arc<LogActivity>,
     space: Arc<SpaceState>,
     listener: ListenerHandle,
     forwarding: ForwardingThread,
@@ -125,6 +127,7 @@ impl Protocol {
             stages: Arc::clone(&context.telemetry.stages),
             peer_status: Arc::clone(&context.log.peer_status),
             peer_watch: PeerWatch::new(Arc::clone(&context.log.peer_status), &context.telemetry.metrics),
+            log_activity: Arc::clone(&context.storage.log_activity),
             space: Arc::clone(&context.storage.space),
             listener: context.clients.listener.clone(),
             forwarding: ForwardingThread::default(),
@@ -173,6 +176,7 @@ impl Protocol {
             let now = self.now();
             self.maybe_exclude_pause(now, std::mem::replace(&mut last_turn, now.tick));
             if turn.is_due {
+                self.replica.sync_completed(now, self.tick_of(self.log_activity.last_sync()));
                 self.replica.tick(now);
                 self.timer.step("timers");
             }

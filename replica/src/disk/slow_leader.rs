@@ -10,6 +10,8 @@ use graven_raft::{Core, Index, NodeId, Tick, quorum};
 #[derive(Debug, Default)]
 pub(crate) struct SlowLeader {
     sample: Option<Sample>,
+    /// When the disk began the current write, if the core has since been told of a later sync.
+    write_began: Option<Tick>,
     /// The current run of mostly slow disk writes. It begins with a slow write, and ends when there
     /// are more than half as many fast writes as slow ones.
     streak: Option<Streak>,
@@ -46,9 +48,18 @@ impl SlowLeader {
         }
     }
 
+    /// Call this when the disk has completed a sync, but not yet the write that `began` at that
+    /// time.
+    pub(crate) fn on_partial_write(&mut self, began: Tick) {
+        if self.sample.is_some() {
+            self.write_began.get_or_insert(began);
+        }
+    }
+
     /// Call this after the core has learnt of a durable write, which the disk `began` at that time.
     /// Returns the follower that should take over leadership, if any.
     pub(crate) fn on_write(&mut self, core: &Core, began: Tick, now: Tick) -> Option<NodeId> {
+        let began = self.write_began.take().unwrap_or(began);
         let sample = self.sample.take_if(|sample| sample.index <= core.durable_index())?;
 
         let is_slow = sample.followers_us.is_some_and(|followers_us| now.since(began) > 2 * followers_us + NOISE_US);

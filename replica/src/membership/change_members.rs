@@ -8,8 +8,8 @@
 //! [`Members::changed`] computes the new members; this module decides when the change may start. A
 //! learner becomes a voter only after it has [caught up](super::catch_up). A change of voters
 //! starts only after a majority of the new voters has answered a heartbeat sent after the request.
-//! Otherwise the new voters might have no quorum, not even to revert the change. They must also have
-//! the files of the [inventory](super::inventory).
+//! Otherwise the new voters might have no quorum, not even to revert the change. They must also
+//! have the files of the [inventory](super::inventory).
 
 use std::collections::BTreeSet;
 

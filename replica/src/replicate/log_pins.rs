@@ -5,9 +5,9 @@
 //! files. Without pins, a cluster that trims faster than a follower catches up would send it one
 //! checkpoint after another forever.
 //!
-//! A pin is limited by [`PIN_CHECKPOINTS_MAX`] and [`PIN_US_MAX`], and ends if the disk of this
-//! node or of the follower fills up. The leader then raises an alarm, deletes the entries, and
-//! offers the follower a newer checkpoint.
+//! A pin is limited by [`PIN_CHECKPOINTS_MAX`]. It also ends after [`PIN_US_MAX`] without progress,
+//! or if the disk of this node or of the follower fills up. The leader then raises an alarm,
+//! deletes the entries, and offers the follower a newer checkpoint.
 //!
 //! A pin also ends if the follower is silent for [`PIN_SILENT_US`], or if leadership is lost. The
 //! next leader may have deleted the entries, so the follower may have to start over
@@ -25,9 +25,11 @@ use crate::effect::Alarm;
 /// checkpoints, and there is one checkpoint per log segment. With 64 MiB segments the limit is 1
 /// GiB, or ten seconds of appends at full speed, which is enough time to fetch any checkpoint.
 pub(crate) const PIN_CHECKPOINTS_MAX: usize = 16;
-/// Maximum time for which the leader keeps trimmed entries for a follower that is catching up. A
-/// follower that has not caught up after five minutes is unlikely ever to catch up.
+/// Maximum time for which the leader keeps trimmed entries for a follower that makes no progress.
 pub(crate) const PIN_US_MAX: u64 = 300_000_000;
+/// A download that has not failed for this long is making progress, because a follower gives up one
+/// that gets no byte for 10 s.
+const DOWNLOAD_PROVEN_US: u64 = 30_000_000;
 /// The leader stops keeping trimmed entries for a follower that has been silent for this long.
 /// Restarting a node takes less time. A follower that returns later gets a new checkpoint.
 pub(crate) const PIN_SILENT_US: u64 = 30_000_000;
@@ -40,7 +42,12 @@ struct Pin {
     /// The log index of the checkpoint that was offered to the follower. The leader keeps the
     /// entries after this index.
     index: Index,
+    /// When the checkpoint was first offered, or the follower last made progress.
     since: Tick,
+    /// When the follower's current attempt to get the checkpoint began.
+    attempt_began: Tick,
+    /// The follower's match index at its last progress.
+    matched: Index,
     /// The log index of the last checkpoint that the leader has begun. It may not be stored yet,
     /// but will soon allow the log before it to be deleted.
     newest_begun: Index,
@@ -88,7 +95,7 @@ impl Pin {
             // up to the trims that would free space. A newer checkpoint lets it skip those entries.
             Some(PinRelease::Loudly("its disk is full"))
         } else if held > 0 && now.since(self.since) > PIN_US_MAX {
-            Some(PinRelease::Loudly("it took longer than the log is kept for a transfer"))
+            Some(PinRelease::Loudly("it made no progress for five minutes"))
         } else {
             None
         }
@@ -97,14 +104,24 @@ impl Pin {
 
 impl LogPins {
     /// Keeps the entries after the checkpoint at `index` for the follower `to`, which was offered
-    /// that checkpoint. Returns `false` if the same checkpoint was offered before. A repeated offer
-    /// does not extend the time for which the entries are kept.
+    /// that checkpoint. Returns `false` if the same checkpoint was offered before.
     pub(crate) fn offered(&mut self, to: NodeId, index: Index, now: Tick) -> bool {
-        let new = self.0.get(&to).is_none_or(|pin| pin.index != index);
-        if new {
-            self.0.insert(to, Pin { index, since: now, newest_begun: index });
+        let Some(pin) = self.0.get_mut(&to).filter(|pin| pin.index == index) else {
+            self.0.insert(to, Pin { index, since: now, attempt_began: now, matched: Index::ZERO, newest_begun: index });
+            return true;
+        };
+
+        if now.since(pin.attempt_began) >= DOWNLOAD_PROVEN_US {
+            pin.since = now;
         }
-        new
+        false
+    }
+
+    /// Notes that `follower` has failed to fetch or install its checkpoint, and will try again.
+    pub(crate) fn attempt_failed(&mut self, follower: NodeId, now: Tick) {
+        if let Some(pin) = self.0.get_mut(&follower) {
+            pin.attempt_began = now;
+        }
     }
 
     /// Each follower with a pin, and the last entry of the checkpoint that it was offered.
@@ -125,8 +142,8 @@ impl LogPins {
     /// Returns the index up to which the leader may delete its log: `until`, or less if a follower
     /// that is catching up still needs the entries.
     ///
-    /// The leader stops keeping entries for a follower that takes too long, or that falls more than
-    /// `max_held` checkpoints behind `until`. `kept` lists the stored checkpoints.
+    /// The leader stops keeping entries for a follower that makes no progress, or that falls more
+    /// than `max_held` checkpoints behind `until`. `kept` lists the stored checkpoints.
     pub(crate) fn release_up_to(
         &mut self,
         ctx: &mut Context,
@@ -138,8 +155,13 @@ impl LogPins {
         let mut lowest = until;
         let mut over = Vec::new();
 
-        for (node, pin) in &self.0 {
+        for (node, pin) in &mut self.0 {
             let follower = ctx.core.progress().find(|follower| follower.node == *node);
+            if let Some(follower) = follower.filter(|follower| follower.matched > pin.matched) {
+                pin.matched = follower.matched;
+                pin.since = now;
+            }
+
             let ended = match &follower {
                 Some(_) if ctx.is_starved() => Some(PinRelease::Loudly("the disk is full")),
                 Some(follower) => pin.reason_to_end(follower, now, kept, max_held, until),
@@ -186,7 +208,8 @@ mod tests {
             .collect()
     }
 
-    const PIN: Pin = Pin { index: Index(10), since: Tick(0), newest_begun: Index(10) };
+    const PIN: Pin =
+        Pin { index: Index(10), since: Tick(0), attempt_began: Tick(0), matched: Index(0), newest_begun: Index(10) };
     const HELD_MAX: usize = 16;
 
     #[test]
@@ -236,6 +259,20 @@ mod tests {
 
         assert_eq!(reason(full(ProgressState::Snapshot, 7)), None);
         assert_eq!(reason(full(ProgressState::Replicate, 17)), Some(PinRelease::Loudly("its disk is full")));
+    }
+
+    #[test]
+    fn a_long_download_is_progress_and_failing_attempts_are_not() {
+        let mut pins = LogPins::default();
+        pins.offered(NodeId(2), Index(10), Tick(0));
+        for attempt in 1..50 {
+            pins.offered(NodeId(2), Index(10), Tick(attempt * 10_000_000));
+            pins.attempt_failed(NodeId(2), Tick(attempt * 10_000_000));
+        }
+        assert_eq!(pins.0[&NodeId(2)].since, Tick(0));
+
+        pins.offered(NodeId(2), Index(10), Tick(600_000_000));
+        assert_eq!(pins.0[&NodeId(2)].since, Tick(600_000_000));
     }
 
     #[test]

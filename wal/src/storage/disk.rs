@@ -23,6 +23,7 @@ use crate::storage::borrow::{BorrowPermit, ReadersLock, Sealed, WriterMark};
 use crate::storage::btrfs;
 use crate::storage::inode::names_file;
 use crate::storage::map::FileMap;
+use crate::storage::sync_watch::noted;
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
 compile_error!(
@@ -495,7 +496,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        File::open(&*self.absolute)?.sync_all()
+        noted(File::open(&*self.absolute)?.sync_all())
     }
 
     fn lock(&self, name: &str) -> Result<RealLock, LockError> {
@@ -699,19 +700,23 @@ impl DiskFile for RealFile {
             }
         }
 
-        // On macOS, `O_DSYNC` does not flush the drive's cache.
-        if cfg!(target_os = "macos") && self.mode == WriteMode::Durable { self.sync_data() } else { Ok(()) }
+        match self.mode {
+            // On macOS, `O_DSYNC` does not flush the drive's cache.
+            WriteMode::Durable if cfg!(target_os = "macos") => self.sync_data(),
+            WriteMode::Durable => noted(Ok(())),
+            _ => Ok(()),
+        }
     }
 
     #[cfg(target_os = "macos")]
     fn sync_data(&self) -> io::Result<()> {
         // On macOS a plain fsync leaves the bytes in the drive's cache.
-        Ok(rustix::fs::fcntl_fullfsync(&self.file)?)
+        noted(rustix::fs::fcntl_fullfsync(&self.file).map_err(io::Error::from))
     }
 
     #[cfg(not(target_os = "macos"))]
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+        noted(self.file.sync_data())
     }
 
     #[cfg(target_os = "linux")]

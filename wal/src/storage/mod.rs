@@ -9,5 +9,6 @@ pub(crate) mod map;
 #[doc(hidden)]
 pub mod raw;
 pub(crate) mod space_wait;
+pub(crate) mod sync_watch;
 #[cfg(target_os = "linux")]
 pub(crate) mod xfs;

@@ -52,7 +52,13 @@ impl CubicFactory {
 impl ControllerFactory for CubicFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let inner = TolerantCubic::new(self.window, now, current_mtu);
-        Box::new(AfterFirstAck { inner, distant: self.distant, first_ack: None, last_acked: None })
+        Box::new(AfterFirstAck {
+            inner,
+            distant: self.distant,
+            first_ack: None,
+            last_acked: None,
+            full_packets_acked: 0,
+        })
     }
 }
 
@@ -67,11 +73,21 @@ struct AfterFirstAck {
     first_ack: Option<Instant>,
     /// When quinn last reported a packet as acknowledged, which it also does for a Retry.
     last_acked: Option<Instant>,
+    full_packets_acked: u64,
+}
+
+/// The number of full packets that the other side has acknowledged on the connection's current
+/// path. Bulk data makes it grow, however slow the path is. Keep-alives do not.
+#[cfg(feature = "peer")]
+pub(crate) fn full_packets_acked(connection: &quinn::Connection) -> u64 {
+    let controller = connection.congestion_state().into_any();
+    controller.downcast_ref::<AfterFirstAck>().map_or(0, |controller| controller.full_packets_acked)
 }
 
 impl Controller for AfterFirstAck {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.last_acked = Some(now);
+        self.full_packets_acked += u64::from(bytes >= FULL_PACKET_BYTES);
 
         // The first acknowledgement is skipped, because quinn has not measured the round trip yet.
         // Waiting for the second is harmless: only the small hello messages are sent until then.
@@ -127,6 +143,8 @@ impl Controller for AfterFirstAck {
     }
 }
 
+/// A little less than QUIC's smallest MTU.
+const FULL_PACKET_BYTES: u64 = 1150;
 /// A remote host counts as being in another data centre if the round trip is at least this long.
 const DISTANT_RTT: Duration = Duration::from_millis(5);
 

@@ -266,6 +266,11 @@ impl PeerLinks {
         }
     }
 
+    pub(super) fn full_packets_acked(&self) -> u64 {
+        let lanes = lock(&self.lanes);
+        lanes.append.as_ref().map_or(0, |link| crate::endpoint::congestion::full_packets_acked(&link.connection))
+    }
+
     pub(super) fn stats(&self) -> LinkStats {
         let lanes = lock(&self.lanes);
         let counters = &self.counters;

@@ -288,6 +288,14 @@ impl PeerPlane {
         }
     }
 
+    /// The number of full packets with appends that `node` has acknowledged. It grows while a large
+    /// append arrives there, and begins again at 0 with each connection.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn full_packets_acked(&self, node: NodeId) -> u64 {
+        lock(&self.context.peers).get(&node).map_or(0, |peer| peer.full_packets_acked())
+    }
+
     pub(crate) fn config(&self) -> &PeerConfig {
         &self.context.config
     }

@@ -197,7 +197,7 @@ impl Protocol {
         }
 
         self.space.publish(&self.replica);
-        self.peer_watch.sample(&mut self.replica, &self.plane.stats(), now.tick);
+        self.peer_watch.sample(&mut self.replica, &self.plane, now.tick);
     }
 }
 
