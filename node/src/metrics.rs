@@ -94,6 +94,11 @@ impl Counter {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
+    /// The value itself, for a writer in another crate.
+    pub(crate) fn shared(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.0)
+    }
+
     /// Sets the counter to `value`. This is for mirroring a count that other code maintains.
     pub fn set(&self, value: u64) {
         self.0.store(value, Ordering::Relaxed);

@@ -4,7 +4,6 @@
 //! packet. So large chunks are split, and small ones are copied together
 //! (`docs/decisions/transport.md`).
 
-#[cfg(feature = "peer")]
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -91,6 +90,20 @@ pub(crate) async fn write_all(
         written.map_err(|_| ChunkWriteError::Stalled(stall))??;
     }
     Ok(())
+}
+
+/// Resolves once `connection` has sent no stream data for the time `stall`.
+///
+/// The receiver grants credit in steps of up to a megabyte. So on a slow path a write can wait for
+/// minutes, while earlier data is still being delivered.
+pub(crate) async fn stalled(connection: &quinn::Connection, stall: Duration) {
+    loop {
+        let frames_before = connection.stats().frame_tx.stream;
+        tokio::time::sleep(stall).await;
+        if connection.stats().frame_tx.stream == frames_before {
+            return;
+        }
+    }
 }
 
 /// Ends a stream and waits until the other side has received all of it: closing the connection

@@ -557,9 +557,9 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// long timeout does little harm: if the leader has failed, the client stops waiting as soon as it
 /// learns of the new leader.
 const RELAY_ROUND_TRIP: Duration = Duration::from_millis(400);
-/// How long this node waits for the answer to a request that it sent to another node. Eight
-/// round-trip times are added to this timeout.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long this node waits for the answer to a request that it sent to another node: four
+/// syncs of 2 s, and less than a client's timeout. Eight round-trip times are added.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum size of the encoded client identity at the start of a forwarded stream: a name of 64
 /// bytes, a role, the client's address and credential, and the largest scope.
 const HEAD_BYTES_MAX: usize = 2048;

@@ -74,7 +74,7 @@ pub struct ServerConfig {
     pub client_bytes: usize,
     /// Maximum payload size of a record. An append with a larger record is refused as a whole.
     pub max_record_bytes: usize,
-    /// A snapshot upload fails if its next chunk takes longer than this to arrive.
+    /// A snapshot upload fails if no byte of it arrives for this long.
     pub upload_idle: Duration,
 }
 

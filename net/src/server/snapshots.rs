@@ -56,12 +56,12 @@ async fn receive<S: Service>(
     send: &mut quinn::SendStream,
     recv: &mut quinn::RecvStream,
 ) -> Result<PutAnswer, Violation> {
-    let request = read_block(recv, window, MAX_REQUEST_BYTES);
-    let Ok(request) = tokio::time::timeout(context.handshake_timeout, request).await else {
-        return Err(Violation::DescriptionTimeout);
-    };
-    let Some((head @ BlockHead::Message { .. }, bytes)) = request? else {
-        return Err(Violation::MissingDescription);
+    let request = read_block(recv, window, MAX_REQUEST_BYTES, context.handshake_timeout);
+    let (head, bytes) = match tokio::time::timeout(context.handshake_timeout, request).await {
+        Ok(Ok(Arrived::Block(head @ BlockHead::Message { .. }, bytes))) => (head, bytes),
+        Ok(Ok(Arrived::Nothing)) | Err(_) => return Err(Violation::DescriptionTimeout),
+        Ok(Ok(_)) => return Err(Violation::MissingDescription),
+        Ok(Err(violation)) => return Err(violation),
     };
     if !head.holds(&bytes) {
         return Ok(PutAnswer::Failed(damaged("the checksum of the upload's description does not match")));
@@ -81,13 +81,11 @@ async fn receive<S: Service>(
 
     let mut digest = BodyDigest::default();
     loop {
-        let idle = context.upload_idle;
-        let Ok(block) = tokio::time::timeout(idle, read_block(recv, window, usize::MAX)).await else {
-            let message =
-                format!("the snapshot stopped coming for {} s and was given up; put it again", idle.as_secs_f32());
-            return Ok(PutAnswer::Failed(Failure::refused(ErrorCode::Timeout, message)));
+        let (head, bytes) = match read_block(recv, window, usize::MAX, context.upload_idle).await? {
+            Arrived::Block(head, bytes) => (head, bytes),
+            Arrived::End => return Ok(PutAnswer::Failed(gave_up())),
+            Arrived::Nothing => return Ok(PutAnswer::Failed(stopped_coming(context.upload_idle))),
         };
-        let Some((head, bytes)) = block? else { return Ok(PutAnswer::Failed(gave_up())) };
         if !head.holds(&bytes) {
             return Ok(PutAnswer::Failed(damaged("the checksum of a chunk does not match")));
         }
@@ -116,6 +114,14 @@ async fn receive<S: Service>(
 
 fn gave_up() -> Failure {
     Failure::refused(ErrorCode::Unavailable, "the upload was cancelled; put it again")
+}
+
+fn stopped_coming(idle: Duration) -> Failure {
+    let message = format!(
+        "no byte of the snapshot came for {} s, so it was given up; put it again, from a file if its source pauses",
+        idle.as_secs_f32()
+    );
+    Failure::refused(ErrorCode::Timeout, message)
 }
 
 fn damaged(what: &str) -> Failure {
@@ -237,16 +243,28 @@ fn read_chunk(mut body: Box<dyn SnapshotBody>, number: u64) -> Reading {
     })
 }
 
+/// The result of waiting for the next block of an upload.
+enum Arrived {
+    Block(BlockHead, Vec<u8>),
+    /// The client has cancelled the upload.
+    End,
+    /// The client has been silent for too long.
+    Nothing,
+}
+
 /// Reads the next block of an upload, without verifying its checksum. A payload of more than
-/// `max_bytes` is an error. `None` if the client has cancelled the upload.
+/// `max_bytes` is an error. The block may take any time, if no pause is longer than `idle`.
 async fn read_block(
     recv: &mut quinn::RecvStream,
     window: &ReceiveWindow,
     max_bytes: usize,
-) -> Result<Option<(BlockHead, Vec<u8>)>, Violation> {
+    idle: Duration,
+) -> Result<Arrived, Violation> {
     let mut head = [0; BLOCK_BYTES];
-    if recv.read_exact(&mut head).await.is_err() {
-        return Ok(None);
+    match tokio::time::timeout(idle, recv.read_exact(&mut head)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(_)) => return Ok(Arrived::End),
+        Err(_) => return Ok(Arrived::Nothing),
     }
     let head = BlockHead::decode(head).map_err(ExchangeError::BlockHead)?;
     if head.len() > max_bytes {
@@ -256,13 +274,17 @@ async fn read_block(
     let mut bytes = vec![0; head.len()];
     let mut filled = 0;
     while filled < bytes.len() {
-        let Ok(Some(read)) = recv.read(&mut bytes[filled..]).await else { return Ok(None) };
+        let Ok(read) = tokio::time::timeout(idle, recv.read(&mut bytes[filled..])).await else {
+            return Ok(Arrived::Nothing);
+        };
+        let Ok(Some(read)) = read else { return Ok(Arrived::End) };
+
         // Reports the bytes to flow control after each read, so that the receive window can grow in
         // the middle of a block. With a small window, one block would take many round trips.
         window.read(read);
         filled += read;
     }
-    Ok(Some((head, bytes)))
+    Ok(Arrived::Block(head, bytes))
 }
 
 /// Sends a message with a block header. Returns `false` if the client is gone or does not read.

@@ -71,6 +71,25 @@ async fn a_stalled_upload_times_out() {
     client.put_snapshot("a", 0, &b"whole"[..]).await.expect("the next upload is refused");
 }
 
+/// The upload takes longer than the node's timeout, and never fills a chunk.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trickling_upload_succeeds() {
+    let idle = Duration::from_secs(3);
+    let cluster = Cluster::tuned(1, move |config| config.upload_idle = idle).await;
+    let client = cluster.client().await;
+
+    let (mut source, pipe) = tokio::io::duplex(CHUNK_BYTES);
+    let trickle = async move {
+        for _ in 0..40 {
+            source.write_all(&[7; 100]).await.unwrap();
+            tokio::time::sleep(idle / 30).await;
+        }
+    };
+
+    let (stored, ()) = tokio::join!(client.put_snapshot("a", 0, pipe), trickle);
+    assert_eq!(stored.expect("the upload was given up").bytes, 4000);
+}
+
 /// One client has at most three quarters of the slots, however many connections it uses.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_client_cannot_use_all_download_slots() {

@@ -482,16 +482,15 @@ impl Nodes<'_> {
         if !self.clients.contains_key(&peer.id) {
             let fetcher = Fetcher::of(&self.context.local);
             let connected = self.wait(BulkClient::connect(fetcher.config_for(peer), &fetcher.tls))?;
-            self.clients.insert(peer.id, connected.ok());
+            let counter = self.context.local.fetched_bytes.shared();
+            self.clients.insert(peer.id, connected.ok().map(|client| client.counting_into(counter)));
         }
         let fetched = self.wait(self.clients.get(&peer.id)?.as_ref()?.archive(wanted))?;
         if fetched.is_err() {
             self.clients.insert(peer.id, None);
         }
 
-        let bytes = fetched.ok()??;
-        self.context.local.fetched_bytes.add(bytes.len() as u64);
-        Some(bytes.into())
+        Some(fetched.ok()??.into())
     }
 }
 

@@ -12,7 +12,7 @@ use graven_net::bulk::{BulkClient, BulkConfig, BulkError, CheckpointReader, Refu
 use graven_net::peer::RosterEntry;
 use graven_net::task;
 use graven_net::tls::TlsIdentity;
-use graven_raft::{Index, NodeId};
+use graven_raft::{Index, LogId, NodeId};
 use graven_replica::Fetch;
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw, file_bytes_max};
 use graven_wal::RealDisk;
@@ -115,18 +115,19 @@ fn open_whole(disk: &RealDisk, dir: &Path, index: Index) -> Result<Box<dyn Check
 pub(crate) fn start(context: &NodeContext, fetches: mpsc::Receiver<Wanted>) {
     let log = Arc::clone(&context.log);
     let inputs = log.inputs.clone();
-    task::spawn(fetch_all(fetches, inputs, move |wanted| download(Arc::clone(&log), wanted)));
+    task::spawn(fetch_all(fetches, inputs, move |wanted, begun| download(Arc::clone(&log), wanted, begun)));
 }
 
 /// Downloads the checkpoints that leaders offer to this node, one at a time, until the channel
 /// `fetches` is closed.
 ///
-/// The last downloaded checkpoint is cached in memory while requests for it keep arriving. A node
-/// that lacks the disk space to store a checkpoint requests it again every few seconds.
-async fn fetch_all<F: Future<Output = Option<Download>>>(
+/// The last download is kept in memory while requests for it keep arriving. An interrupted one is
+/// then resumed. A node that lacks the disk space to store a complete one requests it again every
+/// few seconds.
+async fn fetch_all<F: Future<Output = Download>>(
     mut fetches: mpsc::Receiver<Wanted>,
     inputs: mpsc::Sender<Input>,
-    download: impl Fn(Wanted) -> F,
+    download: impl Fn(Wanted, Partial) -> F,
 ) {
     let mut last = None::<Download>;
     loop {
@@ -140,44 +141,60 @@ async fn fetch_all<F: Future<Output = Option<Download>>>(
         let Some(wanted) = next else { return };
         let token = wanted.fetch.token;
 
-        last.take_if(|download| !download.satisfies(&wanted.fetch));
-        if last.is_none() {
-            last = download(wanted).await;
-        }
-        let fetched = last.as_ref().map(|download| Box::new(download.checkpoint.clone()));
+        let kept = last.take().filter(|download| download.satisfies(&wanted.fetch));
+        let current = last.insert(match kept {
+            Some(complete @ Download { result: Ok(_), .. }) => complete,
+            Some(Download { result: Err(begun), .. }) => download(wanted, begun).await,
+            None => download(wanted, Partial::default()).await,
+        });
+
+        let fetched = current.result.as_ref().ok().cloned().map(Box::new);
         if inputs.send(Input::CheckpointFetched { token, checkpoint: fetched }).await.is_err() {
             return;
         }
     }
 }
 
-/// How long a downloaded checkpoint is kept after the last request for it.
-const DOWNLOAD_KEPT: Duration = Duration::from_secs(15);
+/// How long a download is kept after the last request for it. A leader repeats its offer twice a
+/// second, so this time passes only while the node does not need the checkpoint, or is cut off.
+const DOWNLOAD_KEPT: Duration = Duration::from_secs(60);
 
 struct Download {
     from: NodeId,
-    checkpoint: Checkpoint,
+    base: LogId,
+    /// The checkpoint, or the part that has arrived.
+    result: Result<Checkpoint, Partial>,
+}
+
+/// The beginning of a checkpoint's file.
+#[derive(Debug, Default)]
+pub(crate) struct Partial {
+    /// The sender's name for the checkpoint.
+    meta: Vec<u8>,
+    bytes: Vec<u8>,
 }
 
 impl Download {
     fn satisfies(&self, wanted: &Fetch) -> bool {
-        let base = &self.checkpoint.base;
-        self.from == wanted.from && base.index == wanted.base.index.0 && base.term == wanted.base.term.0
+        // A node that has lost the requested checkpoint sends a later one.
+        let is_another = self.result.as_ref().is_ok_and(|checkpoint| checkpoint.base.index != wanted.base.index.0);
+        self.from == wanted.from && self.base == wanted.base && !is_another
     }
 }
 
-async fn download(log: Arc<ReplicatedLog>, Wanted { fetch: wanted, guest }: Wanted) -> Option<Download> {
-    match fetch(&log, &wanted, guest).await {
+async fn download(log: Arc<ReplicatedLog>, Wanted { fetch: wanted, guest }: Wanted, mut begun: Partial) -> Download {
+    let result = match fetch(&log, &wanted, guest, &mut begun).await {
         Ok(checkpoint) => {
             let index = checkpoint.base.index;
             info!(index, "fetched a checkpoint, because the entries that this node lacks are trimmed");
-            Some(Download { from: wanted.from, checkpoint })
+            Ok(checkpoint)
         }
         Err(cause) => {
             warn!("the checkpoint at entry {} was not fetched: {cause}", wanted.base.index);
-            None
+            Err(begun)
         }
-    }
+    };
+    Download { from: wanted.from, base: wanted.base, result }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -229,41 +246,52 @@ fn offering_node(log: &ReplicatedLog, from: u64, guest: Option<RosterEntry>) -> 
     Some((guest.name, format!("{host}:{port}")))
 }
 
-async fn fetch(log: &ReplicatedLog, wanted: &Fetch, guest: Option<RosterEntry>) -> Result<Checkpoint, FetchError> {
+async fn fetch(
+    log: &ReplicatedLog,
+    wanted: &Fetch,
+    guest: Option<RosterEntry>,
+    begun: &mut Partial,
+) -> Result<Checkpoint, FetchError> {
     let (name, address) = offering_node(log, wanted.from.0, guest).ok_or(FetchError::Unknown(wanted.from.0))?;
     let config = BulkConfig::new(address, name, wanted.from.0, log.local.bulk_identity());
-    fetch_from(config, &log.local.tls, wanted.base.index, &log.local.fetched_bytes).await
+    fetch_from(config, &log.local.tls, wanted.base.index, begun, &log.local.fetched_bytes).await
 }
 
-/// Downloads a peer's oldest checkpoint whose index is at least `from`.
+/// Downloads a peer's oldest checkpoint whose index is at least `from`. Resumes after `begun` if
+/// the peer still has that checkpoint. After an interruption, `begun` holds what has arrived.
 pub(crate) async fn fetch_from(
     config: BulkConfig,
     tls: &TlsIdentity,
     from: Index,
+    begun: &mut Partial,
     fetched_bytes: &Counter,
 ) -> Result<Checkpoint, FetchError> {
-    let client = BulkClient::connect(config, tls).await?;
-    let mut stream = client.checkpoint(Some((&from.0.to_le_bytes(), 0))).await?;
+    if begun.bytes.is_empty() {
+        begun.meta = from.0.to_le_bytes().to_vec();
+    }
+
+    let client = BulkClient::connect(config, tls).await?.counting_into(fetched_bytes.shared());
+    let mut stream = client.checkpoint(Some((&begun.meta, begun.bytes.len() as u64))).await?;
     let size = stream.size();
     let max_bytes = file_bytes_max();
     if size > max_bytes as u64 {
         return Err(FetchError::Large { size, max_bytes });
     }
 
-    let mut bytes = Vec::with_capacity(size as usize);
+    begun.meta = stream.meta().to_vec();
+    begun.bytes.truncate(stream.at() as usize);
+    begun.bytes.reserve_exact((size - stream.at()) as usize);
     while let Some(chunk) = stream.next().await {
-        let chunk = chunk?;
-        fetched_bytes.add(chunk.len() as u64);
-        bytes.extend(chunk);
+        begun.bytes.extend(chunk?);
     }
-    Ok(Checkpoint::decode(&bytes)?)
+    Ok(Checkpoint::decode(&std::mem::take(&mut begun.bytes))?)
 }
 
 #[cfg(all(test, feature = "all-tests"))]
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use graven_raft::{LogId, Term};
+    use graven_raft::Term;
     use graven_wal::LogBase;
 
     use super::*;
@@ -272,13 +300,15 @@ mod tests {
     async fn a_checkpoint_is_downloaded_once_while_the_requests_for_it_go_on() {
         let downloads = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&downloads);
-        let download = move |Wanted { fetch, .. }| {
+        let download = move |Wanted { fetch, .. }, mut begun: Partial| {
             counted.fetch_add(1, Ordering::Relaxed);
             let base = LogBase { index: fetch.base.index.0, term: fetch.base.term.0, ..LogBase::default() };
-            std::future::ready(Some(Download {
-                from: fetch.from,
-                checkpoint: Checkpoint { cluster: 1, base, state: vec![] },
-            }))
+
+            // Each attempt gets one more byte, and the checkpoint at entry 300 has three.
+            begun.bytes.push(0);
+            let is_complete = base.index != 300 || begun.bytes.len() == 3;
+            let result = if is_complete { Ok(Checkpoint { cluster: 1, base, state: vec![] }) } else { Err(begun) };
+            std::future::ready(Download { from: fetch.from, base: fetch.base, result })
         };
         let (fetches, requested) = mpsc::channel(1);
         let (inputs, mut fetched) = mpsc::channel(1);
@@ -292,14 +322,17 @@ mod tests {
             let Some(Input::CheckpointFetched { token: 7, checkpoint }) = answer else {
                 panic!("no answer for token 7")
             };
-            assert_eq!(checkpoint.map(|checkpoint| checkpoint.base.index), Some(index));
-            downloads.load(Ordering::Relaxed)
+            checkpoint.filter(|checkpoint| checkpoint.base.index == index).map(|_| downloads.load(Ordering::Relaxed))
         };
 
         for _ in 0..20 {
-            assert_eq!(downloads_after(4, 100).await, 1);
+            assert_eq!(downloads_after(4, 100).await, Some(1));
         }
-        assert_eq!(downloads_after(4, 200).await, 2, "a newer checkpoint");
-        assert_eq!(downloads_after(60, 200).await, 3, "the memory was freed meanwhile");
+        assert_eq!(downloads_after(4, 200).await, Some(2), "a newer checkpoint");
+        assert_eq!(downloads_after(61, 200).await, Some(3), "the memory was freed meanwhile");
+
+        assert_eq!(downloads_after(1, 300).await, None);
+        assert_eq!(downloads_after(30, 300).await, None);
+        assert_eq!(downloads_after(30, 300).await, Some(6), "each attempt goes on after the last one");
     }
 }

@@ -232,7 +232,7 @@ impl SnapshotFetcher {
     async fn ask(&self, peer: &Peer, goal: Goal<'_>, received: &mut Received) -> Result<Info, Ended> {
         let mut config = BulkConfig::new(peer.address.as_str(), peer.name.as_str(), peer.id, self.local);
         config.bytes_per_second = self.bytes_per_second;
-        let client = BulkClient::connect(config, &self.tls).await?;
+        let client = BulkClient::connect(config, &self.tls).await?.counting_into(self.fetched_bytes.shared());
 
         // When resuming, first requests only the snapshot's header, to check that the peer has the
         // same snapshot before the peer sends any chunks.
@@ -271,7 +271,7 @@ impl SnapshotFetcher {
         }
 
         let Some(partial) = received.take() else { return Err(peer.lacks("no transfer has begun")) };
-        let (partial, ended) = receive(peer, stream, partial, &self.fetched_bytes).await?;
+        let (partial, ended) = receive(peer, stream, partial).await?;
         if let Err(ended) = ended {
             *received = Some(partial);
             return Err(ended);
@@ -303,7 +303,6 @@ async fn receive(
     peer: &Peer,
     mut stream: SnapshotStream,
     mut partial: Partial<RealDisk>,
-    fetched_bytes: &Counter,
 ) -> Result<(Partial<RealDisk>, Result<(), Ended>), Ended> {
     let (sender, mut chunks) = mpsc::channel::<(u64, Bytes)>(CHUNKS_AHEAD);
     let writing = task::spawn_blocking(move || {
@@ -325,10 +324,7 @@ async fn receive(
         match stream.next().await {
             None => break Ok(()),
             Some(Err(error)) => break Err(Ended::from(error)),
-            Some(Ok((number, chunk))) => {
-                fetched_bytes.add(chunk.len() as u64);
-                place.send((number, chunk));
-            }
+            Some(Ok(numbered)) => place.send(numbered),
         }
     };
 

@@ -314,7 +314,15 @@ impl<F: FnMut()> StartupRepair<'_, F> {
             let mut all_answered = true;
             for peer in &self.peers {
                 let config = fetcher.config_for(peer);
-                match checkpoints::fetch_from(config, &fetcher.tls, base, &Counter::default()).await {
+                match checkpoints::fetch_from(
+                    config,
+                    &fetcher.tls,
+                    base,
+                    &mut checkpoints::Partial::default(),
+                    &Counter::default(),
+                )
+                .await
+                {
                     Ok(found) if blocking(|| wanted.matches(&found)) => {
                         blocking(|| graven_snapshot::save(&disk, &found))
                             .map_err(|cause| mending(self.config, cause))?;

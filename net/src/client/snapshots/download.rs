@@ -175,7 +175,8 @@ impl Download {
     /// Fetches the next chunk of the snapshot, and resumes at another node if the current one
     /// fails.
     async fn next(&mut self) -> Result<Piece, Failure> {
-        let deadline = Instant::now() + self.inner.pool.timeout;
+        let mut deadline = Instant::now() + self.inner.pool.timeout;
+        let mut furthest = 0;
         loop {
             let mut incoming = match self.incoming.take() {
                 Some(incoming) => incoming,
@@ -184,9 +185,9 @@ impl Download {
 
             let silent = incoming.link.error(ExchangeError::DownloadStalled);
             let link = incoming.link.clone();
-            let block = self.inner.pool.unless_node_is_stale(&link, self.node.as_deref(), incoming.next());
-            let block = tokio::time::timeout(SILENCE_TIMEOUT, block).await.ok().and_then(Result::ok);
-            let block = block.unwrap_or(Err(silent));
+            let block =
+                self.inner.pool.unless_node_is_stale(&link, self.node.as_deref(), incoming.next(SILENCE_TIMEOUT));
+            let block = block.await.unwrap_or(Err(silent));
 
             let lost = match block {
                 Ok((BlockHead::Chunk { .. }, bytes)) => {
@@ -208,6 +209,12 @@ impl Download {
 
             tracing::debug!("{lost}; continuing with chunk {}", self.chunk);
             self.avoid.push(incoming.link.name.clone());
+
+            // On a slow path, one chunk takes longer than the timeout.
+            if incoming.filled > furthest {
+                furthest = incoming.filled;
+                deadline = Instant::now() + self.inner.pool.timeout;
+            }
             if Instant::now() >= deadline {
                 return Err(unavailable(lost));
             }
@@ -421,5 +428,5 @@ const CHUNKS_AHEAD: usize = 1;
 /// How long a node may take to accept a download. The node must first ask the leader which snapshot
 /// is the newest.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A download that gets no chunk for this long continues at another node.
+/// A download that gets no byte for this long continues at another node.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -33,9 +33,10 @@ impl Client {
     /// `out_of_range`: `offset` is not committed yet. `trimmed`: `offset` is before the first
     /// record. `conflict`: the name has a snapshot of a later offset, another upload for it is
     /// running or was faster, or there are too many names. `disk_full`: the leader's disk has no
-    /// room. `timeout`: `body` returned nothing for 30 s, or no majority had the snapshot after the
-    /// client's timeout plus a second for each MiB. `usage`: the name is invalid, or reading
-    /// `body` failed. `unavailable`: there is no leader, or it was lost during the upload.
+    /// room. `timeout`: `body` returned nothing for 30 s, or no majority had the snapshot within
+    /// the client's timeout plus a second for each MiB, counted from the end of the upload.
+    /// `usage`: the name is invalid, or reading `body` failed. `unavailable`: there is no leader,
+    /// or it was lost during the upload.
     ///
     /// Nothing is stored unless [`RequestError::outcome`] is *unknown*. Then [`Client::snapshots`]
     /// shows the result, and repeating the upload is safe.

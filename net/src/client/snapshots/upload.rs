@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::client::Inner;
 use crate::client::connection::link::{Link, LinkError};
-use crate::framing::chunk_writer::split;
+use crate::framing::chunk_writer::{split, stalled};
 use crate::framing::error::ExchangeError;
 
 /// A snapshot upload that the leader has accepted, before any data is sent.
@@ -74,7 +74,7 @@ impl Upload {
     }
 
     /// Sends the snapshot's data, and waits until it is committed. `bytes` is the announced size,
-    /// and `patience` the timeout for writing one chunk.
+    /// and `patience` the longest time in which the node may accept no data.
     pub(super) async fn send(
         self,
         mut body: impl AsyncRead + Send + Unpin,
@@ -83,6 +83,7 @@ impl Upload {
     ) -> Result<SnapshotInfo, Failure> {
         let Upload { mut send, mut incoming } = self;
         let link = incoming.link.clone();
+        let connection = link.quic().map_err(|cause| unavailable(link.lost(cause)))?;
         // The node's answer is polled while the data is sent, because the node may refuse the
         // upload at any point.
         let mut answer = Box::pin(async move { incoming.message::<PutAnswer>().await });
@@ -117,25 +118,33 @@ impl Upload {
 
             // Also waits for the node's answer: if the node has stopped reading, the write blocks,
             // and the answer says why.
-            let written = tokio::select! {
+            let is_written = tokio::select! {
                 biased;
                 early = &mut answer => return early_end(early, &link),
-                written = tokio::time::timeout(patience, write) => written,
+                written = write => written.is_ok(),
+                () = stalled(connection, patience) => false,
             };
-            match written {
-                Ok(Ok(())) if is_end => break,
-                Ok(Ok(())) => {}
-                Ok(Err(_)) | Err(_) => {
-                    let early = tokio::time::timeout(REASON_TIMEOUT, &mut answer).await;
-                    let silent = || Err(link.error(ExchangeError::UploadStalled));
-                    return early_end(early.unwrap_or_else(|_| silent()), &link);
-                }
+            if !is_written {
+                let early = tokio::time::timeout(REASON_TIMEOUT, &mut answer).await;
+                let silent = || Err(link.error(ExchangeError::UploadStalled));
+                return early_end(early.unwrap_or_else(|_| silent()), &link);
+            }
+            if is_end {
+                break;
             }
         }
 
         // Fails only if the node has stopped the stream. The node's answer, which is awaited next,
         // gives the reason.
         let _ = send.finish();
+
+        // On a slow path, megabytes may still be queued. The wait for the commit begins after them.
+        tokio::select! {
+            biased;
+            answer = &mut answer => return upload_result(answer, &link),
+            _ = send.stopped() => {}
+            () = stalled(connection, patience) => {}
+        }
 
         let (total, _) = digest.value();
         let wait = patience.saturating_add(Duration::from_secs(total / SPREAD_BYTES_PER_SECOND));
@@ -180,19 +189,28 @@ fn early_end(answer: Result<PutAnswer, LinkError>, link: &Link) -> Result<Snapsh
     }
 }
 
-/// Reads up to [`CHUNK_BYTES`] from `body`. The result is shorter only at the end of `body`, and
-/// empty after it.
+/// Reads up to [`CHUNK_BYTES`] from `body`: less if the source is slow, and nothing at its end.
 async fn next_chunk(body: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-    while chunk.len() < CHUNK_BYTES {
-        let mut room = (&mut *body).take((CHUNK_BYTES - chunk.len()) as u64);
-        if room.read_buf(&mut chunk).await? == 0 {
+    let mut source = body.take(CHUNK_BYTES as u64);
+    if source.read_buf(&mut chunk).await? == 0 {
+        return Ok(Bytes::new());
+    }
+
+    let deadline = Instant::now() + GATHER_MAX;
+    while let Ok(read) = tokio::time::timeout_at(deadline, source.read_buf(&mut chunk)).await {
+        if read? == 0 {
             break;
         }
     }
+
+    // A short chunk would keep the whole buffer allocated until it is acknowledged.
+    chunk.shrink_to_fit();
     Ok(chunk.into())
 }
 
+/// How long the first byte of a chunk waits for more. The node takes a silent upload for dead.
+const GATHER_MAX: Duration = Duration::from_millis(500);
 /// How long an upload waits for the node's error message, after a write has failed or timed out.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// The slowest rate at which followers are expected to copy a snapshot from the leader. It

@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -92,8 +93,28 @@ pub struct BulkClient {
     address: Arc<str>,
     connection: quinn::Connection,
     endpoint: quinn::Endpoint,
-    rate_limit: Arc<RateLimit>,
+    pace: Pace,
     stall_timeout: Duration,
+}
+
+/// How the fetches of one connection read.
+#[derive(Debug, Clone)]
+struct Pace {
+    rate_limit: Arc<RateLimit>,
+    /// The most chunks of one read. At a low rate, more would be followed by a pause of many
+    /// seconds.
+    read_chunks: usize,
+    received_bytes: Arc<AtomicU64>,
+}
+
+impl Pace {
+    fn new(bytes_per_second: u64) -> Pace {
+        let read_chunks = match bytes_per_second {
+            0 => READ_CHUNKS,
+            rate => usize::try_from(rate / RATE_PER_CHUNK).unwrap_or(READ_CHUNKS).clamp(1, READ_CHUNKS),
+        };
+        Pace { rate_limit: Arc::new(RateLimit::new(bytes_per_second)), read_chunks, received_bytes: Arc::default() }
+    }
 }
 
 hide_connections!(BulkClient);
@@ -121,7 +142,7 @@ impl BulkClient {
                         address: config.address.as_str().into(),
                         connection,
                         endpoint,
-                        rate_limit: Arc::new(RateLimit::new(config.bytes_per_second)),
+                        pace: Pace::new(config.bytes_per_second),
                         stall_timeout: config.stall_timeout,
                     });
                 }
@@ -129,6 +150,14 @@ impl BulkClient {
             }
         }
         Err(last)
+    }
+
+    /// Adds each received byte to `counter`, also those of a chunk that is not complete yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn counting_into(mut self, counter: Arc<AtomicU64>) -> BulkClient {
+        self.pace.received_bytes = counter;
+        self
     }
 
     /// Requests a range of log entries (frames). The stream returns them in order, with checksums
@@ -245,7 +274,7 @@ impl BulkClient {
             receive,
             buffer: BytesMut::new(),
             ended: false,
-            rate_limit: self.rate_limit.clone(),
+            pace: self.pace.clone(),
             unpaced: 0,
             stall_timeout: self.stall_timeout,
         })
@@ -424,7 +453,7 @@ struct Blocks {
     /// node's answer, plus any later bytes that arrived in the same read.
     buffer: BytesMut,
     ended: bool,
-    rate_limit: Arc<RateLimit>,
+    pace: Pace,
     /// Received bytes that were not charged to the rate limit yet.
     unpaced: usize,
     stall_timeout: Duration,
@@ -472,17 +501,19 @@ impl Blocks {
 
     async fn fill(&mut self) -> Result<(), BulkError> {
         if self.unpaced > 0 {
-            self.rate_limit.pass(self.unpaced).await;
+            self.pace.rate_limit.pass(self.unpaced).await;
             self.unpaced = 0;
         }
 
         let mut chunks: [Bytes; READ_CHUNKS] = std::array::from_fn(|_| Bytes::new());
-        match tokio::time::timeout(self.stall_timeout, self.receive.read_chunks(&mut chunks)).await {
+        let read = self.receive.read_chunks(&mut chunks[..self.pace.read_chunks]);
+        match tokio::time::timeout(self.stall_timeout, read).await {
             Ok(Ok(Some(count))) => {
                 for chunk in &chunks[..count] {
                     self.unpaced += chunk.len();
                     self.buffer.extend_from_slice(chunk);
                 }
+                self.pace.received_bytes.fetch_add(self.unpaced as u64, Ordering::Relaxed);
                 Ok(())
             }
             Ok(Ok(None)) => Err(self.lost("it ended the answer half-way".to_owned())),
@@ -636,3 +667,6 @@ const REQUEST_WINDOW_BYTES: u64 = 64 << 10;
 const STREAM_WINDOW_BYTES: u64 = 512 << 10;
 /// Maximum number of chunks per read from a QUIC stream. Each chunk comes from one datagram.
 const READ_CHUNKS: usize = 32;
+/// A rate limit allows one chunk per read for each this many bytes a second, so that a read lasts
+/// for about 20 ms: much longer than the timer's resolution.
+const RATE_PER_CHUNK: u64 = 64 << 10;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use graven_raft::{Message, NodeId};
-use quinn::{Connection, Incoming, ReadError};
+use quinn::{Connection, ConnectionError, Incoming, ReadError};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -84,14 +84,14 @@ async fn run_handshake(context: &Arc<PeerContext>, incoming: Incoming) {
             // have the last usable ones.
             Err(_) => incoming.accept(),
         };
-        let connection = connecting?.await?;
+        let connection = timeout(HANDSHAKE_TIMEOUT, connecting?).await.unwrap_or(Err(ConnectionError::TimedOut))?;
         let mut half_open = CloseOnDrop(Some(connection.clone()));
         let admitted = answer_hello(context, &connection, address).await?;
         half_open.0 = None;
         Ok::<_, HelloError>(admitted.map(|admitted| (admitted, connection)))
     };
 
-    match timeout(HANDSHAKE_TIMEOUT, exchange).await {
+    match timeout(2 * HANDSHAKE_TIMEOUT, exchange).await {
         Ok(Ok(Some((admitted, connection)))) => {
             let not_after = credentials.not_after_with(&connection);
             take_over(context, admitted, connection, not_after).await;
@@ -318,7 +318,7 @@ enum ReadLaneError {
     #[error("driver has ended")]
     DriverEnded,
     #[error("{0}")]
-    Connection(#[from] quinn::ConnectionError),
+    Connection(#[from] ConnectionError),
 }
 
 impl From<AppendReadError> for ReadLaneError {
@@ -348,8 +348,8 @@ const TAKEN_OVER: &str = "a newer connection took over";
 /// sends heartbeats. The rate limit keeps unauthenticated senders to a few percent of that thread's
 /// time.
 const HANDSHAKES: HandshakeLimits = HandshakeLimits { slots: 24, per_second: 24, burst: 48 };
-/// Timeout for the TLS handshake plus the peer's first message. Even between continents, both
-/// together take less than a second.
+/// Timeout for the TLS handshake: three round trips of 600 ms, and a retransmission. A peer that
+/// has proved its certificate gets at least as long again for its first message.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a refused peer has to read the refusal and close the connection.
 const REFUSAL_WAIT: Duration = Duration::from_millis(500);

@@ -215,23 +215,10 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
 
     let Header { id, offset, timestamp_ms, .. } = header;
     let snapshot = SnapshotMeta { id, offset, bytes, digest: u128::from(digest), timestamp_ms };
-    let timeout = SPREAD_MIN + Duration::from_secs(bytes / SPREAD_RATE);
+    // The client's timeout alone limits the wait for a majority.
     let offered = name.clone();
-    // Pass the snapshot to the replica. From then on the replica rejects other uploads of this
-    // name, so it is safe to give up the upload's slot after a timeout.
-    let offer = move |replica: &mut Replica, now, request| replica.offer(now, request, offered, snapshot);
-    match tokio::time::timeout(timeout, ask(&context.log, offer)).await {
-        Ok(named) => drop(named?),
-        Err(_) => {
-            let message = format!(
-                "the snapshot is on node {}, but did not reach a majority of the nodes within {} s; it is committed \
-                as soon as it does, see `graven snapshot list`",
-                context.local.config.name,
-                timeout.as_secs()
-            );
-            return Err(Failure::unknown(ErrorCode::Timeout, message).into());
-        }
-    };
+    ask(&context.log, move |replica: &mut Replica, now, request| replica.offer(now, request, offered, snapshot))
+        .await?;
 
     info!(name, offset, bytes, "stored a snapshot");
     let names = context.snapshots.names.borrow().clone();
@@ -438,12 +425,6 @@ pub(crate) fn unreadable(log: &ReplicatedLog, file: &str, id: u64, cause: &BodyE
     Failure::refused(ErrorCode::Damaged, message).with("node", node.as_str())
 }
 
-/// Base timeout for replicating an uploaded snapshot to a majority of the nodes. Larger snapshots
-/// get additional time.
-const SPREAD_MIN: Duration = Duration::from_secs(60);
-/// Assumed replication speed in bytes per second, used to extend an upload's timeout in proportion
-/// to the snapshot's size. The value is far below the real bandwidth between nodes.
-const SPREAD_RATE: u64 = 1 << 20;
 /// How long a snapshot request waits for a read index before it uses this node's possibly stale
 /// list of snapshots.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
