@@ -18,8 +18,8 @@ use time::format_description::well_known::Rfc3339;
 use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines};
 use crate::common::{PATIENCE, signal, wait_for, wait_for_exit};
 
-/// A leader transfers its leadership when its oldest write is this old (`disk_stall_ms`). The
-/// transfer may take twice as long again.
+/// Beside fast followers, a leader hands over after `disk_stall_ms`, which is 1 s. The transfer may
+/// take twice as long again.
 const MOVES_WITHIN: Duration = Duration::from_secs(3);
 /// Number of attempts, because the machine may stall in the critical moment. A machine that does so
 /// every time cannot run this test.

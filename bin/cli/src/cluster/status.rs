@@ -283,8 +283,8 @@ fn disk_stalled(node: &NodeStatus) -> Option<String> {
     Some(format!("disk of {} has not finished a write for {waits}; check it before the node stops", node.name))
 }
 
-/// A disk write that is pending for this long causes a warning. By default, a leader transfers its
-/// leadership after the same time.
+/// A disk write that is pending for this long causes a warning. By default, a leader may transfer
+/// its leadership after the same time.
 const DISK_STALLED_MS: u64 = 1000;
 
 fn falling_behind(node: &NodeStatus) -> Option<String> {

@@ -43,7 +43,7 @@ pub const KAFKA_ADDRESS: &str = "kafka_address";
 /// The name of the status field with a follower's round trip to its leader.
 pub const ROUND_TRIP_MS: &str = "round_trip_ms";
 /// The name of the status field with the median duration of the last few writes to the log.
-pub(crate) const RECENT_WRITE_US: &str = "recent_write_us";
+pub const RECENT_WRITE_US: &str = "recent_write_us";
 /// The name of the status field with the unplanned elections that a node has won in the last hour.
 pub const RECENT_ELECTIONS: &str = "recent_elections";
 

@@ -159,8 +159,9 @@ fn role_of(role: Role, member: Option<MemberRole>) -> NodeRole {
 fn state_of(view: &View) -> NodeState {
     match view {
         View { diverged: true, .. } => NodeState::Damaged,
-        View { recovering: true, .. } => NodeState::Recovering,
+        // A full disk also holds up a recovery, and only the operator can end that.
         View { disk_full: true, .. } => NodeState::DiskFull,
+        View { recovering: true, .. } => NodeState::Recovering,
         _ => NodeState::Ok,
     }
 }

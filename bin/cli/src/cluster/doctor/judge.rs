@@ -8,6 +8,7 @@ mod machine;
 mod network;
 mod node;
 mod settings;
+mod slow_disks;
 mod space;
 mod tables;
 

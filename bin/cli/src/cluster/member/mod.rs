@@ -2,7 +2,7 @@
 
 mod same_name;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -383,6 +383,7 @@ struct Lag {
 async fn when_caught_up(client: &Client, change: &MemberChange, loss: Loss, global: &Global) -> CliResult {
     let mut min_lag = Lag { entries: u64::MAX, files: 0 };
     let mut received = BTreeMap::new();
+    let mut told = BTreeSet::new();
     let mut last_progress = Instant::now();
     loop {
         let changed = if loss.allow_loss {
@@ -397,19 +398,24 @@ async fn when_caught_up(client: &Client, change: &MemberChange, loss: Loss, glob
 
         let Some(entries) = number("behind_entries") else { return Err(failure) };
         let lag = Lag { entries, files: number("missing_files").unwrap_or(0) };
+        let reason = match entries {
+            0 => format!("waiting: {}", error.message),
+            _ => format!("waiting until it has caught up; it lacks at most {entries} entries"),
+        };
+        // A reason is not repeated when only its numbers have changed.
+        let member = error.details.get("member").and_then(Value::as_str);
+        if told.insert((member.map(str::to_owned), reason.replace(|c: char| c.is_ascii_digit(), ""))) {
+            note(global, format_args!("{reason}"));
+        }
+
         if lag < min_lag {
-            if lag.files > 0 && min_lag.files == 0 {
-                note(global, format_args!("waiting: {}", error.message));
-            } else if lag.entries > 0 && min_lag.entries == u64::MAX {
-                note(global, format_args!("waiting until it has caught up; it lacks at most {entries} entries"));
-            }
             min_lag = lag;
             last_progress = Instant::now();
         }
 
         // Received bytes count as progress too. The lag may not shrink for a long time, because one
         // entry or file can be large, and clients keep appending.
-        if let Some(member) = error.details.get("member").and_then(Value::as_str)
+        if let Some(member) = member
             && let Some(bytes) = bytes_received(client, member, lag).await
             && received.insert(member.to_owned(), bytes).is_some_and(|before| before != bytes)
         {

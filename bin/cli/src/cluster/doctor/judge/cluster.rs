@@ -11,6 +11,7 @@ use graven_protocol::topic_info::GroupInfo;
 
 use super::super::facts::{ClockOffset, ClusterFacts, NodeFacts};
 use super::node::judge_node;
+use super::slow_disks::SlowDisks;
 use super::{Findings, Level};
 use crate::cluster::status::{
     CERTIFICATE_PROBLEM, UNREACHABLE_PEERS, describe_lag, is_no_member, open_transactions, text_of,
@@ -284,6 +285,10 @@ fn no_leader(nodes: &[NodeStatus], found: &mut Findings) {
     let up = nodes.iter().filter(|node| node.reachable).count();
     let peers = nodes.iter().filter_map(|node| Some((&node.name, text_of(node, UNREACHABLE_PEERS)?)));
     let peers: String = peers.map(|(name, peers)| format!("; {name} does not reach {peers}")).collect();
+    let slow_disks = SlowDisks::of(nodes);
+
+    // A node that is down is unreachable for its peers too, which says nothing about the network.
+    let are_apart = nodes.iter().any(|node| node.reachable && said_of(&node.name, nodes).is_some());
     let advice = match up {
         0 => {
             "start the nodes; if they run, check their addresses in this client's file, and the UDP ports between them and here"
@@ -291,21 +296,24 @@ fn no_leader(nodes: &[NodeStatus], found: &mut Findings) {
         _ if up <= all / 2 => {
             "start nodes with their own data until a majority is up; if their disks are lost for good, see \"Majority lost\" in docs/operate/operations.md"
         }
-        _ if peers.is_empty() && nodes.iter().any(|node| text_of(node, MACHINE_STATE).is_some()) => {
-            "see the findings about state machines: a node is elected only if its machine applies the log"
-        }
-        _ if peers.is_empty() => "read the logs of these nodes: enough of them run, and they do not agree on a leader",
-        _ => {
+        _ if are_apart => {
             "enough nodes run and do not reach each other: if they have moved, write their addresses into peers.toml beside each graven.toml and restart them (docs/operate/members.md); else check the UDP ports between them, and their certificates"
         }
+        _ => slow_disks.as_ref().map_or_else(|| advice_for_connected(nodes), SlowDisks::advice),
     };
-    found.add(
-        Level::Error,
-        "no_leader",
-        None,
-        format!("there is no leader; {up} of {all} nodes answer{peers}"),
-        advice,
-    );
+
+    let disks = slow_disks.map(|disks| disks.describe()).unwrap_or_default();
+    let what = format!("there is no leader; {up} of {all} nodes answer{disks}{peers}");
+    found.add(Level::Error, "no_leader", None, what, advice);
+}
+
+/// The advice for a majority without a leader, whose network and disks work.
+fn advice_for_connected(nodes: &[NodeStatus]) -> &'static str {
+    if nodes.iter().any(|node| text_of(node, MACHINE_STATE).is_some()) {
+        "see the findings about state machines: a node is elected only if its machine applies the log"
+    } else {
+        "read the logs of these nodes: enough of them run, and they do not agree on a leader"
+    }
 }
 
 /// Finds the reason that another node gives for not reaching the node `name`. The result is

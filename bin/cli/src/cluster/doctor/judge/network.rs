@@ -8,14 +8,14 @@ use graven_protocol::NodeValue;
 use graven_protocol::zones::{LEADER_ZONES, ZONE};
 
 use super::super::facts::ClusterFacts;
+use super::slow_disks::SlowDisks;
 use super::{Findings, Level};
 use crate::cluster::status::text_of;
 
 pub(super) fn judge(cluster: &ClusterFacts, found: &mut Findings) {
     for node in &cluster.status.nodes {
         if let Some(problem) = text_of(node, COMMIT_PROBLEM) {
-            let advice = "check these nodes and their links; see \"When commits stall\" in docs/install/regions.md";
-            found.add(Level::Error, "cannot_commit", Some(&node.name), problem, advice);
+            cannot_commit(node, problem, &cluster.status.nodes, found);
         }
 
         if let Some(Some(NodeValue::Number(ms @ LONG_ROUND_TRIP_MS..))) = node.more.get(ROUND_TRIP_MS) {
@@ -32,6 +32,17 @@ pub(super) fn judge(cluster: &ClusterFacts, found: &mut Findings) {
     let voters: Vec<&NodeStatus> = cluster.status.nodes.iter().filter(is_voter).collect();
     zone_majority(&voters, found);
     leader_zones(&voters, found);
+}
+
+fn cannot_commit(leader: &NodeStatus, problem: &str, nodes: &[NodeStatus], found: &mut Findings) {
+    let mut what = problem.to_owned();
+    let mut advice =
+        "check these nodes and their links; see \"When commits stall\" in docs/install/regions.md".to_owned();
+    if let Some(disks) = SlowDisks::of(nodes) {
+        what += &disks.describe();
+        advice = format!("check the slow disks (dmesg, iostat), then {advice}");
+    }
+    found.add(Level::Error, "cannot_commit", Some(&leader.name), what, advice);
 }
 
 fn zone_majority(voters: &[&NodeStatus], found: &mut Findings) {

@@ -142,7 +142,7 @@ fn judge_log(files: &FileFacts, found: &mut Findings) {
     }
 }
 
-fn number(status: &NodeStatus, field: &str) -> Option<u64> {
+pub(super) fn number(status: &NodeStatus, field: &str) -> Option<u64> {
     if let Some(NodeValue::Number(number)) = status.more.get(field)? { Some(*number) } else { None }
 }
 

@@ -197,6 +197,28 @@ fn a_node_that_was_removed_is_no_fault_of_the_cluster() {
 }
 
 #[test]
+fn slow_disks_are_named_as_the_cause_of_a_missing_leader() {
+    let no_leader = |recent_ms: u64, stalled_ms: u64| {
+        let findings = found(|cluster| {
+            cluster.status.leader = None;
+            cluster.status.nodes[0] = NodeStatus::unreachable("n1", Some("h1:5471".into()));
+            cluster.nodes.remove("n1");
+            say(&mut cluster.status.nodes[1], UNREACHABLE_PEERS, NodeValue::Text("n1 at h1:5470: no answer".into()));
+            say(&mut cluster.status.nodes[1], "recent_write_us", NodeValue::Number(recent_ms * 1000));
+            cluster.status.nodes[2].disk_stalled_ms = Some(stalled_ms);
+        });
+        findings.into_iter().find(|finding| finding.code == "no_leader").expect("there is no leader")
+    };
+
+    let slow = no_leader(800, 0);
+    assert!(slow.what.contains("takes 800 ms on n2;") && slow.advice.contains("ten syncs"), "{slow:?}");
+    let hung = no_leader(1, 9_000);
+    assert!(hung.what.contains("takes 9000 ms on n3;") && hung.advice.contains("up to 2 s"), "{hung:?}");
+    let fast = no_leader(1, 1);
+    assert!(fast.advice.starts_with("read the logs"), "a dead node is no fault of the network: {fast:?}");
+}
+
+#[test]
 fn a_cluster_that_does_not_form_says_why() {
     let texts =
         ["n2 at h2:5470: expired; issue another; n3 at h3: its host name does not resolve", "n1 at h1:1: no answer"];
