@@ -35,10 +35,12 @@ SCENARIOS: dict[str, Callable[[Cluster], None]] = {
     "zones": scenarios.zones,
     "changing-path": scenarios.changing_path,
     "beside-tcp-40ms": partial(scenarios.beside_tcp, round_trip_ms=40),
+    "large-packets-lost": scenarios.large_packets_lost,
 }
 if IS_LONG:
     SCENARIOS["lossy-links"] = partial(scenarios.lossy_links, seconds=600)
     SCENARIOS["beside-tcp-10ms"] = partial(scenarios.beside_tcp, round_trip_ms=10)
+    SCENARIOS["slow-snapshot"] = scenarios.slow_snapshot
     SCENARIOS["too-distant"] = scenarios.too_distant
     SCENARIOS["slow-links-10ms"] = partial(scenarios.slow_links, round_trip_ms=10)
     for ms in (600, 300, 170, 80, 20, 1):

@@ -217,3 +217,34 @@ def lossy_links(cluster: Cluster, seconds: int) -> None:
     elections = cluster.term() - term
     print(f"{elections} elections in {seconds} s")
     assert elections <= 1 and not json.loads(figures)["errors"], figures
+
+
+def large_packets_lost(cluster: Cluster) -> None:
+    """A leader whose heartbeats arrive, and whose entries do not, gives way to the other two nodes."""
+    cluster.create(3, "--set=raft.election_ms=2000")
+    cluster.start(*cluster.hosts)
+    cluster.lead("n1")
+    cluster.run("append", LINE)
+
+    for follower in ("n2", "n3"):
+        cluster.network.link([cluster.hosts["n1"], cluster.hosts[follower]], mtu=1000)
+    cluster.timeout = "90s"
+    cluster.run("append --whole", LINE * 10)
+    assert cluster.leader() != "n1"
+
+
+def slow_snapshot(cluster: Cluster) -> None:
+    """At about 20 kB/s and with the default timeout, a snapshot is put, read, and copied to a new voter."""
+    cluster.create(1)
+    cluster.create_newcomer("new")
+    cluster.network.link(cluster.network.hosts, round_trip_ms=200, megabits=0.18)
+    cluster.start(*cluster.hosts)
+    cluster.timeout = "10s"
+
+    # More than one chunk.
+    state = LINE * 1200
+    cluster.run("snapshot put state --offset 0", state)
+    assert cluster.run("snapshot get state") == state
+
+    cluster.run(f"member add new --address {cluster.address('new')}")
+    cluster.run("member promote new")

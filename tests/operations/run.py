@@ -21,6 +21,7 @@ import procedures
 import refused_writes
 import reserves
 import reused_names
+import slow_syncs
 import soak
 import standby
 import texts
@@ -34,6 +35,8 @@ SHORT = (
     paused_disk.paused_leader,
     paused_disk.fenced_first_appends,
     paused_disk.skip_of_unsynced_record,
+    slow_syncs.election_on_slow_disks,
+    slow_syncs.learner_on_a_slow_disk,
     minority.readers_leave_a_minority,
     reused_names.reused_names,
     extreme_numbers.extreme_numbers,
@@ -52,6 +55,7 @@ LONG = (
     reserves.slow_disks,
     paused_disk.outdated_answers,
     paused_disk.revoked_kafka_connection,
+    slow_syncs.leader_among_slow_disks,
     crowds.crowded_leader,
     crowds.crowded_follower,
     *findings.ALL,
