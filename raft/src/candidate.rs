@@ -10,7 +10,7 @@
 //! A vote takes two syncs, which may outlast any election timeout. So a timeout discards no votes:
 //! the candidate asks for pre-votes again, but keeps its ballot open. The ballot closes when the
 //! node leads, learns of a leader, abstains, or its term or membership changes. And a node refuses
-//! pre-votes while it syncs its term and vote, so that no new term overtakes that vote.
+//! pre-votes while it syncs a vote, so that no new term overtakes that vote.
 
 use std::collections::BTreeSet;
 
@@ -129,7 +129,8 @@ impl Core {
     }
 
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, campaign: Term, last: LogId) {
-        let is_free = self.votes() && !self.has_live_leader() && !self.hard_state_pending();
+        let is_syncing_vote = self.hard.vote.is_some() && self.hard_state_pending();
+        let is_free = self.votes() && !self.has_live_leader() && !is_syncing_vote;
         let granted = is_free && campaign > self.hard.term && self.is_up_to_date(last);
         self.send(from, Message::PreVoteReply { term: self.hard.term, campaign, granted });
     }

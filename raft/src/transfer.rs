@@ -28,8 +28,8 @@ pub(crate) struct Transfer {
 impl Core {
     /// Starts a transfer of leadership to the node `to`. Proposals are refused until the transfer
     /// ends with [`Output::TransferDone`]. It ends within [`Core::peer_timeout_us`], counted from
-    /// this call or from the last commit, whichever is later. Slow disks add five times the time in
-    /// which followers have lately acknowledged entries, and at most 10 s.
+    /// this call or from the last commit, whichever is later. With slow disks it may take six
+    /// times as long as followers have lately needed to acknowledge entries, and at most 12 s more.
     ///
     /// # Errors
     /// This node does not lead, a transfer is in progress, or `to` is not another voter. Nothing
@@ -51,8 +51,8 @@ impl Core {
     }
 
     pub(crate) fn begin_transfer(&mut self, to: NodeId) {
-        // The target's last entries may have to wait for a sync that is in progress.
-        let deadline = self.now.after(self.peer_timeout_us(to) + 2 * self.store_time_us(to));
+        // The target's last entries may wait for a sync in progress, and then take their own.
+        let deadline = self.now.after(self.peer_timeout_us(to).max(3 * self.store_time_us(to)));
         self.transfer = Some(Transfer { to, deadline, began_in: self.hard.term, timeout_now_sent: false });
         self.maybe_send_timeout_now();
     }
