@@ -51,7 +51,8 @@ pub(crate) enum Cause {
 
 impl Core {
     /// Whether this node may start an election. It must be a voter, must have applied the entries
-    /// that were committed at its startup, and its disk must not be stalled.
+    /// that were committed at its startup, its disk must not be stalled, and it must not have just
+    /// [given way](crate::starvation).
     ///
     /// Its term and vote must also be durable. Otherwise a sync slower than the election timeout
     /// would start the next election before the requests for votes were sent.
@@ -61,6 +62,7 @@ impl Core {
             && self.is_needed()
             && !self.disk_stalled()
             && !self.hard_state_pending()
+            && self.now >= self.handicap.campaigns_from
     }
 
     fn votes(&self) -> bool {

@@ -15,6 +15,7 @@ use crate::output::{Alarm, Output};
 use crate::persist::{DiskWatch, Pending};
 use crate::progress::{Follower, Progress};
 use crate::read_index::Reads;
+use crate::starvation::Handicap;
 use crate::transfer::Transfer;
 use crate::types::{HardState, Index, LogId, Membership, NodeId, Role, Term, Tick};
 
@@ -51,8 +52,7 @@ pub struct Core {
     /// When the last message of this term's leader arrived.
     pub(crate) heard_leader: Option<Tick>,
     pub(crate) election_due: Tick,
-    /// While this node knows no leader, its election timeouts begin no earlier than this.
-    pub(crate) campaigns_from: Tick,
+    pub(crate) handicap: Handicap,
     pub(crate) pre_votes: Ballot,
     /// The votes for this node in the current term, while it may still win that term.
     pub(crate) ballot: Option<Ballot>,
@@ -123,7 +123,7 @@ impl Core {
             verified: Index(0),
             heard_leader: None,
             election_due: now,
-            campaigns_from: now,
+            handicap: Handicap::default(),
             pre_votes: Ballot::default(),
             ballot: None,
             progress: Vec::new(),
@@ -176,7 +176,8 @@ impl Core {
         let election = waits.then_some(self.election_due);
         let leading = (self.role == Role::Leader).then(|| self.leader_deadline());
         let transfer = self.transfer.as_ref().map(|transfer| transfer.deadline);
-        let rest = [election, leading, transfer, self.reads.deadline(), self.disk_deadline()];
+        let pause = Some(self.handicap.campaigns_from).filter(|from| *from > self.now);
+        let rest = [election, pause, leading, transfer, self.reads.deadline(), self.disk_deadline()];
         rest.into_iter().flatten().min()
     }
 
@@ -363,8 +364,7 @@ impl Core {
         };
 
         let timeout = self.rng.random_range(min_us.max(1)..2 * min_us.max(1));
-        let from = if self.leader.is_some() { self.now } else { self.now.max(self.campaigns_from) };
-        self.election_due = from.after(timeout);
+        self.election_due = self.now.after(timeout);
     }
 
     pub(crate) fn set_commit(&mut self, index: Index) {

@@ -141,6 +141,7 @@ impl Core {
             self.become_follower(self.hard.term, None, Some(from));
         }
         self.heard_leader = Some(self.now);
+        self.handicap.on_leader(self.now);
         self.restart_election_timer();
         true
     }

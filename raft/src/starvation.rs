@@ -21,9 +21,29 @@ use crate::types::{NodeId, Role, Tick};
 const STARVED_US: u64 = 10_000_000;
 /// The same, if the leader knows of no majority without it.
 const STARVED_ALONE_US: u64 = 60_000_000;
-/// How long a leader that has given way starts no election. Its log is the longest, so it would win
-/// again. The others need some syncs to elect one of themselves.
+/// How long a node that has given way leaves an election to the others. Its log is the longest, so
+/// it would win again, and the others need some syncs.
 const CAMPAIGN_PAUSE_US: u64 = 10_000_000;
+/// How long after giving way that pause applies, also to transfers. It outlasts the term of a
+/// successor with bad links, so that two such nodes do not take turns for ever.
+const HELD_BACK_US: u64 = 90_000_000;
+
+/// The delay of a node's campaigns after it has given way.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Handicap {
+    /// The node starts no election before this time.
+    pub(crate) campaigns_from: Tick,
+    ends: Tick,
+}
+
+impl Handicap {
+    /// Restarts the pause, because the cluster has a leader now.
+    pub(crate) fn on_leader(&mut self, now: Tick) {
+        if now < self.ends {
+            self.campaigns_from = now.after(CAMPAIGN_PAUSE_US);
+        }
+    }
+}
 
 impl Core {
     /// Reports that bytes of entries have reached `follower`, though perhaps no whole append.
@@ -48,7 +68,8 @@ impl Core {
         if self.role != Role::Leader || !self.is_blocked_by_links() {
             return false;
         }
-        self.campaigns_from = self.now.after(CAMPAIGN_PAUSE_US);
+        self.handicap =
+            Handicap { campaigns_from: self.now.after(CAMPAIGN_PAUSE_US), ends: self.now.after(HELD_BACK_US) };
         self.become_follower(self.hard.term, None, None);
         true
     }

@@ -168,23 +168,30 @@ fn a_transfer_waits_for_the_syncs_of_slow_disks() {
     assert!(cluster.told(leader).contains(&Output::TransferDone { to: n(others[0]), ok: true }));
 }
 
-/// The second in which a leader steps down whose `followers` answer heartbeats and get no entry;
-/// `None` if it stays for 100 s. `reply` makes their answers.
-fn gives_way_at(followers: &[u64], mut reply: impl FnMut(&mut Core, Tick, NodeId) -> Message) -> Option<u64> {
-    let mut core = core_of(3, &[1], hard(1));
-    lead(&mut core, Tick(SECOND));
+/// Elects `core`, whose `followers` answer heartbeats with `reply` and get no entry. Returns when
+/// it steps down; `None` if it stays for 100 s.
+fn starve(core: &mut Core, followers: &[u64], reply: fn(&mut Core, Tick, NodeId) -> Message) -> Option<Tick> {
+    lead(core, Tick(SECOND));
 
-    (0..1_000).map(|tenth| Tick(SECOND + tenth * 100 * MS)).find_map(|now| {
-        let outputs = drain(&mut core);
-        sync(&mut core, now, &outputs);
+    for now in (0..1_000).map(|tenth| Tick(SECOND + tenth * 100 * MS)) {
+        let outputs = drain(core);
+        sync(core, now, &outputs);
         for &follower in followers {
-            let message = reply(&mut core, now, n(follower));
+            let message = reply(core, now, n(follower));
             core.receive(now, n(follower), message);
         }
 
         core.tick(now);
-        core.maybe_give_way_for_links().then(|| now.0 / SECOND - 1)
-    })
+        if core.maybe_give_way_for_links() {
+            return Some(now);
+        }
+    }
+    None
+}
+
+/// The seconds for which a leader stays in [`starve`].
+fn gives_way_at(followers: &[u64], reply: fn(&mut Core, Tick, NodeId) -> Message) -> Option<u64> {
+    starve(&mut core_of(3, &[1], hard(1)), followers, reply).map(|now| now.0 / SECOND - 1)
 }
 
 fn heartbeat_reply(verified: u64, disk_full: bool) -> Message {
@@ -205,4 +212,25 @@ fn a_leader_gives_way_only_if_no_byte_of_its_entries_arrives() {
         heartbeat_reply(0, false)
     };
     assert_eq!(gives_way_at(&[2, 3], one_slow_link), None);
+}
+
+#[test]
+fn a_node_that_has_given_way_lets_the_others_go_first_for_a_bounded_time() {
+    let stands_after = |led_us: u64, silence_us: u64| {
+        let mut core = core_of(3, &[1], hard(1));
+        let gave_way = starve(&mut core, &[2, 3], |_, _, _| heartbeat_reply(0, false)).expect("nothing arrives");
+
+        let heard = gave_way.after(led_us);
+        core.receive(heard, n(2), Message::Heartbeat { term: Term(3), commit: Index(0), round: 1 });
+        let outputs = drain(&mut core);
+        sync(&mut core, heard, &outputs);
+        while let Some(due) = core.next_deadline().filter(|due| *due <= heard.after(silence_us)) {
+            core.tick(due);
+        }
+        core.role() == Role::PreCandidate
+    };
+
+    assert!(!stands_after(60 * SECOND, 9 * SECOND));
+    assert!(stands_after(60 * SECOND, 11 * SECOND));
+    assert!(stands_after(100 * SECOND, SECOND));
 }

@@ -281,7 +281,9 @@ impl Cluster {
     fn links_allowance_us(&self, majority: &Majority) -> u64 {
         let is_cut = |node: u64, peer: &u64| self.network.is_cut(node, *peer) || self.network.is_cut(*peer, node);
         let lossy = (1..majority.spare).filter(|node| self.network.loses_large_packets(*node));
-        lossy.map(|node| if majority.nodes.iter().any(|peer| is_cut(node, peer)) { ALONE_US } else { LINKS_US }).sum()
+        let gives_way_us =
+            |node| if majority.nodes.iter().any(|peer| is_cut(node, peer)) { ALONE_US } else { LINKS_US };
+        lossy.map(gives_way_us).sum()
     }
 
     fn commit_limit_us(&self) -> u64 {
