@@ -10,6 +10,7 @@ use graven_wal::AppendError;
 use crate::check::stalls::End;
 use crate::check::{Checked, Violation, reserve};
 use crate::cluster::{Cluster, Event};
+use crate::slow_deletions::{self, DiskCalls};
 
 impl Cluster {
     pub(crate) fn on_disk_start(&mut self, node: u64, life: u64) -> Checked {
@@ -46,6 +47,8 @@ impl Cluster {
         }
         let jobs: Vec<_> = process.running.iter().cloned().collect();
         let had_reserve = process.wal.has_reserve();
+        slow_deletions::check_sync(node, process, now_us)?;
+        let calls = DiskCalls::of(process.wal.disk());
         let ran = match process.run_disk() {
             Ok(ran) => ran,
             Err(error) => {
@@ -87,6 +90,7 @@ impl Cluster {
                 _ => {}
             }
         }
+        self.charge_deletions(node, calls, &jobs);
         self.check_front(node, life)?;
         self.trace.line(now_us, format_args!("n{node} synced {:?}", ran.done));
         if again {
@@ -120,9 +124,11 @@ impl Cluster {
             return Ok(());
         }
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
+        let calls = DiskCalls::of(process.wal.disk());
         if let Err(error) = process.use_idle() {
             return self.on_disk_error(node, &error);
         }
+        self.charge_deletions(node, calls, &[]);
         self.check_front(node, life)?;
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
         let before = process.reported;

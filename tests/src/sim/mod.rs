@@ -30,6 +30,7 @@ pub mod report;
 pub(crate) mod rot;
 pub(crate) mod scheduled;
 pub(crate) mod scrub;
+pub(crate) mod slow_deletions;
 pub(crate) mod snapshots;
 pub(crate) mod space;
 pub(crate) mod stream_sets;

@@ -27,6 +27,7 @@ use crate::profile::Profile;
 use crate::rng::Rng;
 use crate::scheduled::MOVE_BYTES;
 use crate::scrub::Scrub;
+use crate::slow_deletions;
 
 /// Small, so that a short run fills many segments.
 const SEGMENT_BYTES: [u64; 2] = [32 << 10, 64 << 10];
@@ -84,6 +85,8 @@ pub struct Node {
     pub hangs_until: u64,
     /// The time that each sync takes on top of the usual.
     pub(crate) slow_sync_us: u64,
+    /// The time that the deletion of a file takes while faults last.
+    pub(crate) deletion_us: u64,
 }
 
 /// One process of a node.
@@ -135,6 +138,8 @@ pub struct Process {
     pub(crate) first_seen: u64,
     /// Last entry whose segments may be deleted, while some of them remain.
     pub(crate) released: Option<Index>,
+    /// The time until which the log thread itself deletes files.
+    pub(crate) deletes_until: u64,
     pub(crate) scrub: Scrub,
 }
 
@@ -198,6 +203,7 @@ impl Node {
             paused_until: 0,
             hangs_until: 0,
             slow_sync_us: 0,
+            deletion_us: slow_deletions::draw_us(seed),
         }
     }
 
@@ -303,6 +309,7 @@ impl Node {
             keys_seen: None,
             first_seen: recovered.first_index,
             released: None,
+            deletes_until: 0,
             scrub: Scrub::default(),
         });
         Ok((recovered, frames))

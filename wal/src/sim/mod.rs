@@ -88,6 +88,7 @@ struct State {
     change_faults: Vec<(u64, Fault)>,
     calls: BTreeMap<Op, u64>,
     changes: u64,
+    refusals: u64,
     power_off_after: Option<u64>,
     no_direct: bool,
     hides_capacity: bool,
@@ -241,6 +242,20 @@ impl SimDisk {
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.state().changes
+    }
+
+    /// Number of calls of the kind `op` so far. Used by the simulator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn calls(&self, op: Op) -> u64 {
+        self.state().calls.get(&op).copied().unwrap_or(0)
+    }
+
+    /// Number of calls so far that met an injected fault or a full disk. Used by the simulator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refusals(&self) -> u64 {
+        self.state().refusals
     }
 
     /// Makes direct I/O fail, as on file systems without support for it.
@@ -399,6 +414,7 @@ impl State {
             let changes = self.changes;
             if let Some(at) = self.change_faults.iter().position(|(at, _)| *at == changes) {
                 let (_, fault) = self.change_faults.swap_remove(at);
+                self.refusals += 1;
                 return Err((fault, fault.error()));
             }
         }
@@ -406,6 +422,7 @@ impl State {
         match self.faults.iter().position(|scheduled| scheduled.op == op && scheduled.call == call) {
             Some(at) => {
                 let fault = self.faults.swap_remove(at).fault;
+                self.refusals += 1;
                 Err((fault, fault.error()))
             }
             None => Ok(()),
@@ -613,6 +630,7 @@ impl DiskFile for SimFile {
         let used = state.used();
         let grows = (at + total).saturating_sub(len);
         if failed.is_none() && state.capacity.is_some_and(|capacity| grows > 0 && used + grows > capacity) {
+            state.refusals += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
         state.files[self.file].rewrite(at, at + total)?;
@@ -659,6 +677,7 @@ impl DiskFile for SimFile {
         state.enter(Op::Allocate).map_err(|(_, error)| error)?;
         let grows = len.saturating_sub(state.files[self.file].len);
         if state.capacity.is_some_and(|capacity| grows > 0 && state.used() + grows > capacity) {
+            state.refusals += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
         let image = &mut state.files[self.file];
