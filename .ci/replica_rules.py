@@ -22,7 +22,7 @@ MAY_BLOCK = {"disk/jobs.rs", "disk/restore.rs", "space/obligations.rs"}
 BLOCKING = re.compile(
     r"\b(Disk|RealDisk|DiskFile|DiskMap|Wal|LogReader|Instant|SystemTime)\b(?!\()"
     r"|\bstd::(\{[^;]*\b)?(fs|net|thread)\b"
-    r"|\bjobs::(\{[^;]*\b)?(run|release_step)"
+    r"|\bjobs::(\{[^;]*\b)?(run|next_deletion|Deletion)"
 )
 # What the list may export. Anything else could pass a feature's type on to the log.
 LIST_EXPORTS = {"AppendChecks", "FeatureState", "KeptFiles", "OwnEntry", "Tables", "Target"}

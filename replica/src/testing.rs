@@ -191,10 +191,7 @@ impl TestNode {
 
     fn write(&mut self) {
         let ran = jobs::run(&mut self.wal, &mut self.jobs).expect("no fault");
-        let mut released = ran.released;
-        while released.is_some() {
-            jobs::release_step(&mut self.wal, &mut released).expect("no fault");
-        }
+        jobs::delete_released(&mut self.wal, ran.released);
         while self.wal.prepare(SEGMENT_BYTES).expect("no fault") == PrepareState::More {}
         let room = self.wal.free_space();
         let sequence = ran.done.expect("control entries have their reserve");

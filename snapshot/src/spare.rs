@@ -4,6 +4,8 @@
 //! last free bytes, a node could neither save nor install a checkpoint, and its disk would stay
 //! full.
 
+use std::io;
+
 use graven_wal::{Disk, DiskFile, WriteMode};
 
 use crate::store::{CheckpointError, failed, name_of, remove_if_there, stored};
@@ -22,21 +24,41 @@ const SCARCE_BYTES: u64 = 1 << 30;
 /// # Errors
 /// [`CheckpointError::Io`], but not for a full disk.
 pub fn keep_spare<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
-    let Ok(free @ ..SCARCE_BYTES) = disk.free_bytes() else { return Ok(()) };
-    let Some(newest) = stored(disk)?.pop() else { return Ok(()) };
+    let Some(needed) = needed_bytes(disk)? else { return Ok(()) };
+    if spare_bytes(disk) > 2 * needed {
+        remove_if_there(disk, SPARE)?;
+    }
+    grow_to_fit(disk, needed)
+}
 
-    let needed = size_of(disk, &name_of(newest));
+/// Like [`keep_spare`], but leaves a reserve file that is too large, because a deletion can be slow.
+#[doc(hidden)]
+pub fn grow_spare<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
+    needed_bytes(disk)?.map_or(Ok(()), |needed| grow_to_fit(disk, needed))
+}
+
+/// The size of the newest checkpoint; `None` if there is none, or the disk needs no reserve file.
+fn needed_bytes<D: Disk>(disk: &D) -> Result<Option<u64>, CheckpointError> {
+    let Ok(..SCARCE_BYTES) = disk.free_bytes() else { return Ok(None) };
+    Ok(stored(disk)?.pop().map(|newest| size_of(disk, &name_of(newest))))
+}
+
+fn grow_to_fit<D: Disk>(disk: &D, needed: u64) -> Result<(), CheckpointError> {
     let wanted = needed + needed / 8;
-    let kept = size_of(disk, SPARE);
-    if (needed + needed / 16..=2 * needed).contains(&kept) || free + kept < wanted {
+    let kept = spare_bytes(disk);
+    if kept >= needed + needed / 16 || disk.free_bytes().unwrap_or(0).saturating_add(kept) < wanted {
         return Ok(());
     }
 
-    remove_if_there(disk, SPARE)?;
-    let made = disk.create(SPARE, WriteMode::Buffered).and_then(|file| file.allocate(wanted));
-    match made.map_err(failed("allocate", SPARE)) {
-        Err(error) if error.is_full() => remove_if_there(disk, SPARE),
-        made => made,
+    let file = match disk.create(SPARE, WriteMode::Buffered) {
+        Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => disk.open(SPARE, Some(WriteMode::Buffered)),
+        created => created,
+    };
+    match file.and_then(|file| file.allocate(wanted)) {
+        // Another thread has just removed the file, and creates it again.
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(cause) if graven_wal::is_full(&cause) => remove_if_there(disk, SPARE),
+        made => made.map_err(failed("allocate", SPARE)),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The thread writes all queued jobs, syncs once and reports once, so a slower disk means larger
 //! batches. The first error ends the thread: the log stays closed for the life of the process, and
-//! nothing more is reported as durable.
+//! nothing more is reported as durable. Files are deleted by another thread.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -163,7 +163,13 @@ pub fn run(mut wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<L
         is_low: false,
     };
 
-    if let Err(error) = thread.work(jobs, reports, measures).and_then(|()| Ok(thread.wal.close()?)) {
+    let worked = thread.work(jobs, reports, measures).and_then(|()| thread.housekeeping.wait_for_deletion());
+    let closed = match worked {
+        Ok(()) => thread.wal.close().map_err(DiskError::from),
+        Err(error) => Err(error),
+    };
+
+    if let Err(error) = closed {
         // Sending fails only if the protocol thread has ended, and then nobody can acknowledge the
         // failed writes anyway.
         let _ = reports.blocking_send(LogReport::Failed(error));
@@ -193,6 +199,8 @@ fn block_writes_when_full(wal: &mut Wal<RealDisk>, reports: Sender<LogReport>) -
 }
 
 struct LogThread {
+    /// Precedes `wal`, so that a deletion ends before the directory is unlocked.
+    housekeeping: Housekeeping<DiskError>,
     wal: Wal<RealDisk>,
     /// Whether a write has waited for space in this turn of the loop.
     was_refused: Arc<AtomicBool>,
@@ -206,10 +214,9 @@ struct LogThread {
     /// the disk is nearly full. That limit follows the free space. So while this is set, this
     /// thread keeps sending reports even if it has nothing to write.
     limits_entries: bool,
-    /// If set, the entries up to this index are no longer needed, and some of their segment files
-    /// have yet to be deleted.
+    /// If set, the entries up to this index are no longer needed, and some of their files have
+    /// yet to be deleted.
     released: Option<Index>,
-    housekeeping: Housekeeping<RealDisk>,
     /// When the last warning about a slow disk was printed.
     slow_warned_at: Option<Instant>,
     next_measurement: Instant,
@@ -262,7 +269,7 @@ impl LogThread {
                 self.unmeasured_bytes += appended as u64;
             }
 
-            self.release_step()?;
+            self.maybe_start_deletion()?;
             while self.housekeeping.is_behind() {
                 self.prepare()?;
             }
@@ -333,26 +340,25 @@ impl LogThread {
         largest.map_or(self.wal.free_space(), |largest| self.wal.free_space().with_largest_segment(largest))
     }
 
-    /// Deletes at most one trimmed log segment per call. Each deletion costs a directory sync, and
-    /// one trim may release a thousand segment files.
-    fn release_step(&mut self) -> Result<(), DiskError> {
-        if !self.housekeeping.is_freeing() && self.released.is_some() {
-            let file = jobs::release_step_open(&mut self.wal, &mut self.released)?;
-            self.housekeeping.begin_freeing(file, Instant::now());
-        }
+    /// Starts the next deletion, unless one is running.
+    fn maybe_start_deletion(&mut self) -> Result<(), DiskError> {
+        let now = Instant::now();
+        self.housekeeping.poll_deletion(now)?;
+        self.housekeeping.set_short_of_space(self.full || self.is_low);
 
-        if self.full || self.is_low {
-            self.housekeeping.free_at_once();
-        } else if self.housekeeping.is_freeing() {
-            self.housekeeping.free_step(Instant::now());
+        if !self.housekeeping.is_deleting()
+            && let Some(deletion) = jobs::next_deletion(&mut self.wal, &mut self.released)?
+        {
+            self.housekeeping.start_deletion(move |freeing| deletion.run(|file| freeing.free(file)), now)?;
         }
         Ok(())
     }
 
     fn pause(&self) -> Duration {
-        if self.released.is_some() && !self.housekeeping.is_freeing() {
+        let is_deleting = self.housekeeping.is_deleting();
+        if !is_deleting && (self.released.is_some() || self.wal.is_deletion_due()) {
             Duration::ZERO
-        } else if self.full {
+        } else if !is_deleting && self.full {
             FULL_RETRY
         } else {
             let longest = if self.is_low { MEASURE_EVERY } else { IDLE };
@@ -391,14 +397,6 @@ impl LogThread {
     }
 
     fn idle(&mut self) -> Result<(), DiskError> {
-        // Segments can become deletable without a new trim: when the log moves to a new segment, or
-        // if the process last exited while installing a checkpoint. Any value in `released` starts
-        // their deletion. The value says up to which index checkpoints are deleted too, so 0 keeps
-        // all checkpoints.
-        if self.released.is_none() && self.wal.is_releasing() {
-            self.released = Some(Index::ZERO);
-        }
-
         let began = Instant::now();
         self.housekeeping.on_idle(&mut self.wal, began)?;
         self.note_slow(began.elapsed());

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use graven_frame::Frame;
 use graven_raft::Index;
 use graven_snapshot::{Checkpoint, CheckpointError};
+use graven_wal::housekeeping;
 use graven_wal::repair::{Marker, MarkerError};
 use graven_wal::{AppendError, Disk, FreeSpace, HardState, Wal};
 
@@ -42,8 +43,7 @@ pub struct JobsOutcome {
     pub disk_full: bool,
     /// The checkpoints that became durable, whether made here or installed from a peer.
     pub saved: Saved,
-    /// The index up to which the log may now be deleted. Pass this index to [`release_step`], which
-    /// deletes the files.
+    /// The index up to which the log may now be deleted. Pass this index to [`next_deletion`].
     pub released: Option<Index>,
 }
 
@@ -208,46 +208,81 @@ fn release_early<D: Disk>(
     Ok(())
 }
 
-/// Takes one step in deleting the log up to index `released`: one segment, or a few old checkpoints
-/// once no segments are left. Sets `released` to `None` when finished.
-///
-/// Call it between batches of jobs: a trim may free a thousand files, and appends must not wait for
-/// all of them.
-///
-/// # Errors
-/// A file could not be deleted.
-pub fn release_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<Index>) -> Result<(), DiskError> {
-    if continue_release(wal, released)? {
-        wal.release_step()?;
-    }
-    Ok(())
+/// A deletion of files that the log no longer needs. It runs on another thread than the jobs,
+/// because it can take much longer than a sync.
+#[derive(Clone)]
+pub enum Deletion<D> {
+    /// One or several segments.
+    Segments(housekeeping::Deletion<D>),
+    /// A few checkpoints, and a reserve file that has become too large.
+    Checkpoints {
+        /// The data directory.
+        disk: D,
+        /// The checkpoint at which the log begins.
+        kept: Index,
+    },
 }
 
-/// Takes one step in deleting the trimmed log, like [`release_step`]. If the step deletes a segment
-/// that no reader maps, returns the still open file, so that the caller can free its disk space
-/// gradually (see [`Wal::release_step_open`]).
+impl<D: Disk> Deletion<D> {
+    /// Deletes the files. `free` may get the last handle of a segment, to free its space in steps.
+    ///
+    /// # Errors
+    /// A file could not be deleted.
+    pub fn run(&self, free: impl FnOnce(D::File)) -> Result<(), DiskError> {
+        match self {
+            Deletion::Segments(segments) => segments.run(free)?,
+            Deletion::Checkpoints { disk, kept } => {
+                if !graven_snapshot::forget(disk, kept.0, FORGOTTEN_AT_ONCE)? {
+                    graven_snapshot::keep_spare(disk)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Takes one step in deleting the log up to index `released`: one segment, or a few old checkpoints
+/// once no segments are left. Returns the step's deletion, unless it has reused the file or nothing
+/// is due. Sets `released` to `None` at the last step.
+///
+/// Call it between batches of jobs, once the previous deletion has ended. Segments can also become
+/// deletable without `released`: when the log moves to a new segment, or if the process last exited
+/// after installing a checkpoint.
 ///
 /// # Errors
-/// A file could not be deleted.
-pub fn release_step_open<D: Disk>(
+/// A disk error.
+pub fn next_deletion<D: Disk>(
     wal: &mut Wal<D>,
     released: &mut Option<Index>,
-) -> Result<Option<D::File>, DiskError> {
-    Ok(if continue_release(wal, released)? { wal.release_step_open()? } else { None })
-}
-
-/// Deletes a few old checkpoints once all trimmed log segments are deleted. Returns whether more
-/// files may remain to be deleted.
-fn continue_release<D: Disk>(wal: &Wal<D>, released: &mut Option<Index>) -> Result<bool, DiskError> {
-    let Some(index) = *released else { return Ok(false) };
-    if !wal.is_releasing() && !graven_snapshot::forget(wal.disk(), index.0, FORGOTTEN_AT_ONCE)? {
-        *released = None;
-        graven_snapshot::keep_spare(wal.disk())?;
+) -> Result<Option<Deletion<D>>, DiskError> {
+    if wal.is_deletion_due() {
+        return Ok(wal.begin_deletion()?.map(Deletion::Segments));
     }
-    Ok(released.is_some())
+    wal.finish_deletion()?;
+
+    let Some(kept) = *released else { return Ok(None) };
+    let old_count = graven_snapshot::stored(wal.disk())?.partition_point(|index| *index < kept.0);
+    if old_count <= FORGOTTEN_AT_ONCE {
+        *released = None;
+    }
+    Ok(Some(Deletion::Checkpoints { disk: wal.disk().clone(), kept }))
 }
 
-/// Number of old checkpoints deleted in one step. Deleting this many takes about as long as a sync.
+/// Takes all steps of [`next_deletion`] on this thread, and returns their number.
+#[cfg(test)]
+pub(crate) fn delete_released<D: Disk>(wal: &mut Wal<D>, mut released: Option<Index>) -> usize {
+    let mut steps = 0;
+    while released.is_some() {
+        if let Some(deletion) = next_deletion(wal, &mut released).expect("no fault") {
+            deletion.run(drop).expect("no fault");
+        }
+        steps += 1;
+    }
+    steps
+}
+
+/// Number of old checkpoints deleted in one step. They share a sync of the directory, and a node
+/// that stops waits for all of them.
 const FORGOTTEN_AT_ONCE: usize = 8;
 
 /// Saves or installs a checkpoint, or runs another file operation. Records the outcome in `ran`.
@@ -258,7 +293,7 @@ fn run_file_op<D: Disk>(wal: &mut Wal<D>, file_op: &FileOp, ran: &mut JobsOutcom
         FileOp::Save(checkpoint) => {
             if let Some(index) = saved_index(checkpoint, graven_snapshot::save(wal.disk(), checkpoint))? {
                 ran.saved.note(index);
-                graven_snapshot::keep_spare(wal.disk())?;
+                graven_snapshot::grow_spare(wal.disk())?;
             }
         }
         FileOp::Install(checkpoint) => install(wal, checkpoint, ran)?,
@@ -270,6 +305,8 @@ fn run_file_op<D: Disk>(wal: &mut Wal<D>, file_op: &FileOp, ran: &mut JobsOutcom
 
 /// Replaces the whole log by a checkpoint from a peer. Does nothing on a full disk.
 fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut JobsOutcome) -> Result<(), DiskError> {
+    // The checkpoint may need the space that is being freed.
+    wal.finish_deletion()?;
     match wal.prepare_reset() {
         // Even the reserved disk space is used up. Skip installing the checkpoint and leave
         // the log unchanged, so that queued deletions can free space.
@@ -294,9 +331,9 @@ fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut JobsOut
         }
     }
 
-    wal.release_before(index.next().0)?;
-    graven_snapshot::forget(wal.disk(), index.0, usize::MAX)?;
-    graven_snapshot::keep_spare(wal.disk())?;
+    graven_snapshot::grow_spare(wal.disk())?;
+    wal.release_from_now(index.next().0);
+    ran.released = Some(index);
     ran.saved.note(index);
     Ok(())
 }
@@ -375,11 +412,7 @@ mod tests {
             }
             disk.full(Some(disk.used_bytes() + room));
             let ran = run(&mut wal, &mut jobs([FileOp::Release(Index(20))])).expect("a full disk is no failure");
-            let (mut released, mut steps) = (ran.released, 0);
-            while released.is_some() {
-                release_step(&mut wal, &mut released).expect("no fault");
-                steps += 1;
-            }
+            let steps = delete_released(&mut wal, ran.released);
             let left = graven_snapshot::stored(&disk).expect("a list").len();
             assert_eq!((steps, left), if room == 0 { (0, 19) } else { (3, 1) });
         }
@@ -548,10 +581,7 @@ mod tests {
         });
         let ran = run(&mut wal, &mut queue).expect("no fault");
         assert_eq!((ran.done, ran.disk_full, ran.released), (None, true, Some(Index(50))));
-        let mut released = ran.released;
-        while released.is_some() {
-            release_step(&mut wal, &mut released).expect("no fault");
-        }
+        delete_released(&mut wal, ran.released);
         let ran = run(&mut wal, &mut queue).expect("no fault");
         assert_eq!((ran.done, ran.disk_full, queue.len()), (Some(last + 1), false, 0));
     }

@@ -24,7 +24,7 @@ impl Measurement {
     /// # Errors
     /// A spare segment could not be deleted, which closes the log.
     pub fn of<D: Disk>(wal: &mut Wal<D>) -> Result<Option<Measurement>, AppendError> {
-        let Some(free) = wal.measure_free_bytes()? else { return Ok(None) };
+        let Some(free) = wal.measure_without_deleting()? else { return Ok(None) };
         let stats = wal.reader().stats();
         Ok(Some(Measurement {
             free: signed(free.saturating_add(graven_snapshot::spare_bytes(wal.disk()))),

@@ -98,6 +98,7 @@ pub(crate) enum Event {
     DiskStart { node: u64, life: u64 },
     DiskDone { node: u64, life: u64 },
     DiskIdle { node: u64, life: u64 },
+    Deleted { node: u64, life: u64 },
     Loaded { node: u64, life: u64, load: Load },
     Fetched { node: u64, life: u64, fetch: Fetch },
     Job { node: u64, life: u64, job: Job },
@@ -131,6 +132,7 @@ impl Event {
             | Event::DiskStart { node, .. }
             | Event::DiskDone { node, .. }
             | Event::DiskIdle { node, .. }
+            | Event::Deleted { node, .. }
             | Event::Loaded { node, .. }
             | Event::Fetched { node, .. }
             | Event::Job { node, .. }
@@ -365,6 +367,7 @@ impl Cluster {
             Event::DiskStart { node, life } => self.on_disk_start(node, life),
             Event::DiskDone { node, life } => self.on_disk_done(node, life),
             Event::DiskIdle { node, life } => self.on_disk_idle(node, life),
+            Event::Deleted { node, life } => self.on_deleted(node, life),
             Event::Loaded { node, life, load } => self.on_loaded(node, life, load),
             Event::Fetched { node, life, fetch } => self.on_fetched(node, life, fetch),
             Event::Job { node, life, job } => {

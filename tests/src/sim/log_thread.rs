@@ -1,5 +1,6 @@
 //! The simulated log thread of a node. It takes all queued jobs, reports them one sync later, does
-//! the daemon's background work when idle, and ends the process after an I/O error.
+//! the daemon's background work when idle, and ends the process after an I/O error. Its deletions
+//! are events of their own, in `slow_deletions`.
 
 use graven_frame::Frame;
 use graven_raft::Index;
@@ -91,6 +92,7 @@ impl Cluster {
             }
         }
         self.charge_deletions(node, calls, &jobs);
+        self.maybe_schedule_deletion(node, life);
         self.check_front(node, life)?;
         self.trace.line(now_us, format_args!("n{node} synced {:?}", ran.done));
         if again {
@@ -103,6 +105,7 @@ impl Cluster {
             {
                 return self.on_disk_error(node, &error);
             }
+            self.maybe_schedule_deletion(node, life);
             self.schedule(now_us + pause, Event::DiskStart { node, life });
         } else {
             let at = now_us + self.rng.between(500, 10_000);
@@ -129,13 +132,14 @@ impl Cluster {
             return self.on_disk_error(node, &error);
         }
         self.charge_deletions(node, calls, &[]);
+        self.maybe_schedule_deletion(node, life);
         self.check_front(node, life)?;
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
         let before = process.reported;
         process.reported =
             DiskReport { room: process.wal.free_space(), waits: false, saved: Saved::default(), ..before };
         let report = process.reported;
-        let pause = if process.released.is_some() {
+        let pause = if process.is_deletion_due() {
             Some(200)
         } else {
             (report.room.is_full() || process.wal.sync_point_due()).then_some(5_000)
@@ -164,7 +168,7 @@ impl Cluster {
     }
 
     /// Ends the process, whose log is closed, with or without a loss of power.
-    fn on_disk_error(&mut self, node: u64, error: &DiskError) -> Checked {
+    pub(crate) fn on_disk_error(&mut self, node: u64, error: &DiskError) -> Checked {
         self.trace.line(self.now_us, format_args!("n{node} {error}"));
         if !matches!(
             error,

@@ -27,7 +27,7 @@ use crate::profile::Profile;
 use crate::rng::Rng;
 use crate::scheduled::MOVE_BYTES;
 use crate::scrub::Scrub;
-use crate::slow_deletions;
+use crate::slow_deletions::{self, Deleter};
 
 /// Small, so that a short run fills many segments.
 const SEGMENT_BYTES: [u64; 2] = [32 << 10, 64 << 10];
@@ -138,6 +138,8 @@ pub struct Process {
     pub(crate) first_seen: u64,
     /// Last entry whose segments may be deleted, while some of them remain.
     pub(crate) released: Option<Index>,
+    /// The running deletion.
+    pub(crate) deleter: Option<Deleter>,
     /// The time until which the log thread itself deletes files.
     pub(crate) deletes_until: u64,
     pub(crate) scrub: Scrub,
@@ -309,6 +311,7 @@ impl Node {
             keys_seen: None,
             first_seen: recovered.first_index,
             released: None,
+            deleter: None,
             deletes_until: 0,
             scrub: Scrub::default(),
         });
@@ -342,7 +345,7 @@ impl Process {
         let ran = jobs::run(&mut self.wal, &mut self.running)?;
         let sequence = ran.done.unwrap_or(self.reported.sequence);
         self.released = ran.released.or(self.released);
-        jobs::release_step(&mut self.wal, &mut self.released)?;
+        self.maybe_begin_deletion()?;
         self.reported = DiskReport { sequence, room: self.wal.free_space(), waits: ran.disk_full, saved: ran.saved };
         Ok(ran)
     }
@@ -352,13 +355,24 @@ impl Process {
     /// # Errors
     /// The log's error; the log is closed.
     pub fn use_idle(&mut self) -> Result<(), jobs::DiskError> {
-        if self.released.is_some() {
-            return jobs::release_step(&mut self.wal, &mut self.released);
+        if self.is_deletion_due() {
+            return self.maybe_begin_deletion();
         }
         if self.wal.sync_point_due() {
             return Ok(self.wal.write_sync_point()?);
         }
         self.wal.prepare(PREPARE_BYTES)?;
+        Ok(())
+    }
+
+    pub(crate) fn is_deletion_due(&self) -> bool {
+        self.deleter.is_none() && (self.released.is_some() || self.wal.is_deletion_due())
+    }
+
+    fn maybe_begin_deletion(&mut self) -> Result<(), jobs::DiskError> {
+        if self.deleter.is_none() {
+            self.deleter = jobs::next_deletion(&mut self.wal, &mut self.released)?.map(Deleter::new);
+        }
         Ok(())
     }
 }

@@ -50,7 +50,8 @@ use crate::writer::standalone::{create_directory, open_or_create};
 ///
 /// Clones share one journal, and concurrent appends share their syncs. All changes are atomic, are
 /// durable when they return, and take effect in the order of the calls. Readers see only durable
-/// items. The journal owns one thread; dropping the last clone [closes](Journal::close) it.
+/// items. The journal owns one thread, and a second one while it deletes a file. Dropping the last
+/// clone [closes](Journal::close) it.
 ///
 /// Every method that returns a `Result` fails with [`JournalError::Closed`] after a close. Every
 /// change fails with [`JournalError::Failed`] after a disk error.

@@ -26,11 +26,12 @@ use crate::types::{LogBase, PrepareState, RecoveryReport};
 use crate::writer::log::Wal;
 
 pub(super) struct Writer<D: Disk> {
+    /// Precedes `wal`, so that a deletion ends before the directory is unlocked.
+    housekeeping: Housekeeping<AppendError>,
     wal: Wal<D>,
     state_file: D::File,
     state: State,
     contents: Arc<Contents>,
-    housekeeping: Housekeeping<D>,
     pub(super) housekeeping_due: Instant,
     /// When the files were last found in their directory.
     checked_at: Instant,
@@ -274,10 +275,12 @@ impl<D: Disk> Writer<D> {
             self.housekeeping.on_idle(&mut self.wal, now)?;
         }
 
-        if !self.housekeeping.is_freeing() {
-            self.housekeeping.begin_freeing(self.wal.release_step_open()?, now);
+        self.housekeeping.poll_deletion(now)?;
+        if !self.housekeeping.is_deleting()
+            && let Some(deletion) = self.wal.begin_deletion()?
+        {
+            self.housekeeping.start_deletion(move |freeing| deletion.run(|file| freeing.free(file)), now)?;
         }
-        self.housekeeping.free_step(now);
         Ok(())
     }
 
@@ -291,7 +294,7 @@ impl<D: Disk> Writer<D> {
     }
 
     fn delete_trimmed(&mut self) -> Result<(), AppendError> {
-        self.housekeeping.free_at_once();
+        self.housekeeping.wait_for_deletion()?;
         while self.wal.release_step()? {}
         Ok(())
     }
@@ -331,6 +334,7 @@ impl<D: Disk> Writer<D> {
             Err(_) => JournalError::panicked(path),
         };
         if matches!(error, JournalError::Failed { .. }) {
+            self.housekeeping.stop();
             self.contents.stop(error.clone());
         }
         Err(error)

@@ -455,6 +455,7 @@ fn settle<D: Disk>(
         staging: Vec::new(),
         retired: None,
         release_to: 0,
+        deletion: None,
         space_wait: SpaceWait::default(),
         quota: QuotaWatch::default(),
         repairing: std::sync::Weak::new(),

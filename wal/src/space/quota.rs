@@ -76,7 +76,7 @@ impl<D: Disk> Wal<D> {
             self.quota.found = Some(Quota { limit_bytes: self.used_bytes(), free_bytes: 0 });
 
             self.update_pool_target();
-            self.pool.delete_surplus(&self.counters).map_err(|failure| self.close_for(failure))?;
+            self.delete_surplus_spares()?;
             self.update_quota();
         } else if self.is_quota_raised() {
             self.quota.found = None;

@@ -34,7 +34,19 @@ impl<D: Disk> Wal<D> {
     /// # Errors
     /// The first error closes the log for good.
     pub fn measure_free_bytes(&mut self) -> Result<Option<u64>, AppendError> {
+        let free = self.measure_without_deleting()?;
+        if self.pool.has_unaffordable_spare() {
+            self.delete_surplus_spares()?;
+        }
+        Ok(free)
+    }
+
+    /// [`Wal::measure_free_bytes`] for a caller that leaves the surplus spare segments to
+    /// [`Wal::begin_deletion`].
+    #[doc(hidden)]
+    pub fn measure_without_deleting(&mut self) -> Result<Option<u64>, AppendError> {
         self.check_open()?;
+        self.maybe_finish_deletion()?;
         self.shared.sweep_held(&self.counters);
         let Some(free) = self.free_bytes_within_quota()? else { return Ok(None) };
 
@@ -42,9 +54,7 @@ impl<D: Disk> Wal<D> {
         let allocated = self.fill().left().min(segment_bytes) + self.pool.len() as u64 * segment_bytes;
         let kept_ready = (self.pool.target() as u64 + 1) * segment_bytes;
 
-        if free < SCARCE_SEGMENTS * segment_bytes {
-            self.delete_surplus_spares()?;
-        }
+        self.pool.note_free_bytes(free);
         Ok(Some(free.saturating_add(allocated).saturating_sub(kept_ready)))
     }
 
@@ -70,8 +80,6 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// Surplus spare segments are deleted when the free disk space is less than this many segments.
-const SCARCE_SEGMENTS: u64 = 6;
 /// Free space below which [`Wal::disk_full`] becomes true. The margin covers the entries that still
 /// arrive: a leader may have 5 MiB in flight, and keeps sending until it learns that this disk is
 /// full. The margin also covers space wasted at the ends of small segments, and one entry of the

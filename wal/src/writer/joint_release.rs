@@ -13,14 +13,13 @@ use crate::format::{segment_name, segment_of};
 use crate::storage::disk::{Disk, WriteMode};
 use crate::storage::space_wait::SpaceWait;
 
-/// Deletes the segments `ids`, which must be the oldest of the log.
-pub(crate) fn remove<D: Disk>(disk: &D, ids: Range<u64>, wait: &SpaceWait) -> io::Result<()> {
+/// Marks the segments `ids`, which must be the oldest of the log, for deletion by [`finish`].
+pub(crate) fn begin<D: Disk>(disk: &D, ids: Range<u64>, wait: &SpaceWait) -> io::Result<()> {
     let marker = marker_name(ids.end);
     match wait.repeat(|| disk.rename(&segment_name(ids.start), &marker)) {
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => drop(disk.create(&marker, WriteMode::Buffered)?),
-        renamed => renamed?,
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => disk.create(&marker, WriteMode::Buffered).map(drop),
+        renamed => renamed,
     }
-    finish(disk)
 }
 
 /// If a marker file exists, deletes the segments before the one that it names, and then the marker.

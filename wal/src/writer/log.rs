@@ -22,6 +22,7 @@ use crate::storage::space_wait::SpaceWait;
 use crate::types::{
     Counters, HardState, Identity, LogBase, Options, PrepareState, Recovered, RecoveryReport, SyncMethod, WalStats,
 };
+use crate::writer::deletion::Deletion;
 use crate::writer::pool::{Failure, Pool, ZERO_FILL, zero_fill};
 use crate::writer::segment_fill::{Fill, Rotation};
 
@@ -54,6 +55,8 @@ pub struct Wal<D: Disk> {
     /// Trim target: segments whose entries all have a lower index are due for deletion. It is
     /// never above the index of an entry that was written after the release.
     pub(crate) release_to: u64,
+    /// The files that have left the index or the pool, and may still be on the disk.
+    pub(crate) deletion: Option<Deletion<D>>,
     /// Weak reference to a token owned by the running segment repair. The token limits the log to
     /// one repair at a time.
     pub(crate) repairing: std::sync::Weak<()>,
@@ -278,6 +281,7 @@ impl<D: Disk> Wal<D> {
     #[doc(hidden)]
     pub fn sync_data(&mut self) -> Result<(), AppendError> {
         self.check_open()?;
+        self.maybe_finish_deletion()?;
         if self.options.sync == SyncMethod::UnsafeNone || self.active.synced == self.active.written {
             return Ok(());
         }
@@ -359,6 +363,10 @@ impl<D: Disk> Wal<D> {
     pub fn prepare(&mut self, budget_bytes: u64) -> Result<PrepareState, AppendError> {
         self.check_open()?;
         self.shared.sweep_held(&self.counters);
+        if self.pool.wants_space() {
+            self.finish_spare_deletion()?;
+        }
+
         let state = match self.fill_active(budget_bytes) {
             Ok(true) => Ok(PrepareState::More),
             Ok(false) => self.pool.prepare(budget_bytes, &self.counters),
@@ -503,7 +511,8 @@ impl<D: Disk> Wal<D> {
     /// As [`Wal::sync`].
     pub fn close(mut self) -> Result<(), AppendError> {
         self.sync()?;
-        self.write_sync_point()
+        self.write_sync_point()?;
+        self.finish_deletion()
     }
 
     /// Closes the log but keeps the directory locked.
@@ -572,6 +581,10 @@ impl<D: Disk> Wal<D> {
     }
 
     pub(crate) fn ensure(&mut self, capacities: &[u64], spare: usize) -> Result<(), AppendError> {
+        if !self.pool.has(capacities, spare) {
+            self.finish_spare_deletion()?;
+        }
+
         match self.pool.ensure(capacities, spare, &self.counters) {
             Ok(()) => Ok(()),
             Err(failure) if failure.is_full() => {

@@ -1,6 +1,7 @@
 //! The [`Wal`](crate::Wal), which appends and syncs, and creates, rotates and deletes segments.
 
 pub(crate) mod create;
+pub(crate) mod deletion;
 pub(crate) mod joint_release;
 pub(crate) mod log;
 pub(crate) mod pool;

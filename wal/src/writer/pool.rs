@@ -124,10 +124,15 @@ pub(crate) struct Pool<D: Disk> {
     next_id: u64,
     waiting: VecDeque<Prepared<D::File>>,
     no_space: bool,
+    /// Whether the last measurement found so little free space that other files may need that of
+    /// the spares beyond `target`.
+    is_space_scarce: bool,
 }
 
 /// Number of spare files that may stay open. With the default options, that is all of them.
 const KEPT_OPEN: usize = 4;
+/// Surplus spare segments are deleted when the free disk space is less than this many segments.
+const SCARCE_SEGMENTS: u64 = 6;
 /// Maximum size of one read or write while preparing a file, so that a sync of the log is not
 /// delayed for long.
 const STEP_BYTES: usize = 256 << 10;
@@ -151,6 +156,7 @@ impl<D: Disk> Pool<D> {
             next_id,
             waiting: VecDeque::new(),
             no_space: false,
+            is_space_scarce: false,
         }
     }
 
@@ -250,7 +256,7 @@ impl<D: Disk> Pool<D> {
     pub(crate) fn recycle(&mut self, id: u64, capacity: u64, counters: &Counters) -> Result<bool, Failure> {
         // On a full disk keep no more spare files than necessary, so that the space is free for
         // other uses.
-        let max_files = if self.no_space { self.target } else { self.max_files };
+        let max_files = if self.no_space || self.is_space_scarce { self.target } else { self.max_files };
         if capacity != self.segment_bytes || self.waiting.len() >= max_files {
             return Ok(false);
         }
@@ -271,6 +277,12 @@ impl<D: Disk> Pool<D> {
         Counters::add(&counters.recycled, 1);
         self.push(self.recycled(next, file, capacity));
         Ok(true)
+    }
+
+    /// Whether [`Pool::ensure`] would change nothing.
+    pub(crate) fn has(&self, capacities: &[u64], spare: usize) -> bool {
+        self.waiting.len() >= capacities.len() + spare
+            && self.waiting.iter().zip(capacities).all(|(prepared, capacity)| prepared.capacity >= *capacity)
     }
 
     /// Makes sure that the pool has one file for each element of `capacities`, with at least that
@@ -350,6 +362,27 @@ impl<D: Disk> Pool<D> {
     pub(crate) fn delete_surplus(&mut self, counters: &Counters) -> Result<(), Failure> {
         let surplus = self.waiting.len().saturating_sub(self.target) as u64;
         self.delete_spares(surplus * self.segment_bytes, self.target, counters).map(drop)
+    }
+
+    /// Notes the number of bytes that the disk has free.
+    pub(crate) fn note_free_bytes(&mut self, free: u64) {
+        self.is_space_scarce = free < SCARCE_SEGMENTS * self.segment_bytes;
+    }
+
+    /// Whether the pool has more spare files than it keeps ready, although space is scarce.
+    pub(crate) fn has_unaffordable_spare(&self) -> bool {
+        self.is_space_scarce && self.waiting.len() > self.target
+    }
+
+    /// Takes the last spare out of the pool, if [`Pool::has_unaffordable_spare`]. The caller must
+    /// delete its file before the pool creates or deletes another one.
+    pub(crate) fn take_unaffordable_spare(&mut self) -> Option<Prepared<D::File>> {
+        if !self.has_unaffordable_spare() {
+            return None;
+        }
+        let spare = self.waiting.pop_back()?;
+        self.next_id = spare.id;
+        Some(spare)
     }
 
     /// Recreates spare files that were deleted from outside while the log was open.

@@ -28,9 +28,10 @@ use crate::format::{
 };
 use crate::reader::index::SegmentIndex;
 use crate::reader::view::View;
-use crate::storage::disk::{Disk, WriteMode, remove_if_there};
+use crate::storage::disk::{Disk, WriteMode};
 use crate::storage::map::Mirror;
 use crate::types::{Counters, SyncMethod};
+use crate::writer::deletion::Obsolete;
 use crate::writer::joint_release;
 use crate::writer::log::{Active, PADDING, RetiredMirror, Wal};
 use crate::writer::pool::{Failure, Prepared};
@@ -76,7 +77,9 @@ impl<D: Disk> Wal<D> {
     /// # Errors
     /// The first error closes the log for good.
     pub fn release_step(&mut self) -> Result<bool, AppendError> {
-        self.release_step_with(|_, _| ())
+        let has_released = self.release_oldest()?;
+        self.finish_deletion()?;
+        Ok(has_released)
     }
 
     /// Like [`Wal::release_step`], but returns an open handle to the deleted file, if no reader
@@ -87,15 +90,21 @@ impl<D: Disk> Wal<D> {
     /// # Errors
     /// As [`Wal::release_step`].
     pub fn release_step_open(&mut self) -> Result<Option<D::File>, AppendError> {
-        let mut file = None;
-        self.release_step_with(|disk, name| file = disk.open(name, Some(WriteMode::Buffered)).ok())?;
-        Ok(file)
+        self.release_oldest()?;
+
+        let mut opened = None;
+        if let Some(deletion) = &self.deletion {
+            // `finish_deletion` returns the same error, and closes the log.
+            let _ = deletion.run(|file| opened = Some(file));
+        }
+        self.finish_deletion()?;
+        Ok(opened)
     }
 
-    /// Like [`Wal::release_step`], but first calls `before_removal` with the segment's file name if
-    /// the file is about to be deleted and has no readers.
-    fn release_step_with(&mut self, before_removal: impl FnOnce(&D, &str)) -> Result<bool, AppendError> {
-        self.check_open()?;
+    /// Takes the oldest segments out of the log, if they are released, and returns whether it did.
+    /// Their files are reused, or become the pending deletion.
+    pub(crate) fn release_oldest(&mut self) -> Result<bool, AppendError> {
+        self.finish_deletion()?;
         let Some(count) = self.shared.read().releasable(self.release_to) else {
             self.shared.sweep_held(&self.counters);
             return Ok(false);
@@ -113,7 +122,7 @@ impl<D: Disk> Wal<D> {
         }
 
         match <[SegmentIndex; 1]>::try_from(released) {
-            Ok([segment]) => self.release_one(segment, before_removal)?,
+            Ok([segment]) => self.release_one(segment)?,
             Err(segments) => self.release_together(segments)?,
         }
         Ok(true)
@@ -125,7 +134,8 @@ impl<D: Disk> Wal<D> {
         let is_all_released = self.release_to > self.tail.index;
         let extends_log = frames.first().is_some_and(|first| first.header().index > self.tail.index);
         let is_used = self.active.written > OPENING_BYTES;
-        if !(is_all_released && extends_log && is_used) || self.is_releasing() || !self.has_reserve() {
+        let is_making_room = self.is_releasing() || self.deletion.is_some();
+        if !(is_all_released && extends_log && is_used) || is_making_room || !self.has_reserve() {
             return Ok(false);
         }
 
@@ -152,6 +162,7 @@ impl<D: Disk> Wal<D> {
 
     /// Deletes the spare segments beyond [`crate::Options::prepared_segments`].
     pub(crate) fn delete_surplus_spares(&mut self) -> Result<(), AppendError> {
+        self.finish_spare_deletion()?;
         self.pool.delete_surplus(&self.counters).map_err(|failure| self.close_for(failure))
     }
 
@@ -167,21 +178,15 @@ impl<D: Disk> Wal<D> {
             }
         }
 
-        let deleted = joint_release::remove(&self.disk, first..first + count, &self.space_wait)
-            .map_err(Failure::at("remove", first, 0));
-        deleted.map_err(|failure| self.close_for(failure))?;
+        let marked = joint_release::begin(&self.disk, first..first + count, &self.space_wait);
+        marked.map_err(Failure::at("remove", first, 0)).map_err(|failure| self.close_for(failure))?;
 
-        Counters::sub(&self.counters.segments, count);
-        Counters::sub(&self.counters.bytes_on_disk, bytes);
+        self.plan_deletion(Obsolete::Joint { first, count }, bytes);
         Ok(())
     }
 
-    /// Recycles or removes the file of a segment that is no longer in the index.
-    fn release_one(
-        &mut self,
-        released: SegmentIndex,
-        before_removal: impl FnOnce(&D, &str),
-    ) -> Result<(), AppendError> {
+    /// Recycles the file of a segment that is no longer in the index, or plans its deletion.
+    fn release_one(&mut self, released: SegmentIndex) -> Result<(), AppendError> {
         let id = released.view.id;
         let capacity = released.capacity;
 
@@ -203,21 +208,8 @@ impl<D: Disk> Wal<D> {
             return Ok(());
         }
 
-        if has_no_readers {
-            before_removal(&self.disk, &segment_name(id));
-        }
-        self.remove_segment(id, capacity)
-    }
-
-    fn remove_segment(&mut self, id: u64, capacity: u64) -> Result<(), AppendError> {
-        let removed = remove_if_there(&self.disk, &segment_name(id)).map_err(Failure::at("remove", id, 0));
-        // Make each segment's removal durable before removing the next segment: after a power
-        // failure, a gap between segments would look like damage.
-        let removed = removed.and_then(|()| self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0)));
-        removed.map_err(|failure| self.close_for(failure))?;
-
-        Counters::sub(&self.counters.segments, 1);
-        Counters::sub(&self.counters.bytes_on_disk, capacity);
+        let file = if has_no_readers { Obsolete::Segment(id) } else { Obsolete::BorrowedSegment(id) };
+        self.plan_deletion(file, capacity);
         Ok(())
     }
 

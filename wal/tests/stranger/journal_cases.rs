@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use graven_wal::salvage::{Consent, salvage};
-use graven_wal::sim::{Op, SimDisk};
+use graven_wal::sim::{Fault, Op, SimDisk};
 use graven_wal::{Journal, JournalError, Options, SyncMethod, Wal, inspect};
 
 use crate::common::options;
@@ -169,6 +169,45 @@ fn an_idle_journal_proves_its_last_sync_and_deletes_trimmed_segments() {
         crashed.rot(&format!("{}.seg", last.segment), last.at + 100, |byte| *byte ^= 1);
         !inspect::verify(&crashed).expect("verifies").damage.is_empty()
     });
+}
+
+#[test]
+fn appends_go_on_while_a_deletion_hangs_and_a_close_waits_for_it() {
+    let disk = stored();
+    let pause = Arc::new(Mutex::new(()));
+    let paused = Arc::clone(&pause);
+    let (sender, removals) = mpsc::channel();
+    let hooked = Hooked::new(disk.clone(), move |op| {
+        if op == Op::Remove {
+            sender.send(()).expect("the test waits");
+            drop(paused.lock());
+        }
+    });
+    let journal = Journal::open_on(hooked, "journal", Options { recycled_segments: 0, ..options() }).expect("opens");
+
+    let paused = pause.lock();
+    journal.trim_before(40).expect("trims");
+    removals.recv_timeout(PATIENCE).expect("a deletion begins");
+    drop(journal.submit([[7; 1000]; 40]));
+    assert!(journal.wait_for(79, PATIENCE).expect("waits"), "the batch waits for the deletion");
+    assert!(removals.try_recv().is_err(), "the next deletion has not waited");
+    drop(paused);
+
+    journal.close().expect("closes");
+    assert!(!disk.crash_keeping(|_| false).names().contains(&FIRST_SEGMENT.to_owned()));
+    assert_eq!(open(&disk).range(), 40..80);
+}
+
+#[test]
+fn a_failed_deletion_stops_the_journal() {
+    let disk = stored();
+    let journal =
+        Journal::open_on(disk.clone(), "journal", Options { recycled_segments: 0, ..options() }).expect("opens");
+    disk.fail_nth(Op::Remove, 1, Fault::Io);
+
+    journal.trim_before(40).expect("trims");
+
+    assert!(matches!(journal.wait_for(40, PATIENCE), Err(JournalError::Failed { .. })));
 }
 
 #[test]
