@@ -13,6 +13,7 @@ mod journal_cases;
 mod journal_crashes;
 mod journal_damage;
 mod journal_pipelining;
+mod journal_scarcity;
 mod log;
 mod process;
 #[cfg(target_os = "linux")]
