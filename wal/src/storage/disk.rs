@@ -21,6 +21,7 @@ use rustix::io::Errno;
 use crate::storage::borrow::{BorrowPermit, ReadersLock, Sealed, WriterMark};
 #[cfg(target_os = "linux")]
 use crate::storage::btrfs;
+use crate::storage::direct::{direct_alignment, is_refusal, knows_direct, no_direct};
 use crate::storage::inode::names_file;
 use crate::storage::map::FileMap;
 use crate::storage::sync_watch::noted;
@@ -586,50 +587,6 @@ pub fn is_unreadable(error: &io::Error) -> bool {
     #[cfg(target_os = "linux")]
     let known = [known.as_slice(), &[Errno::UCLEAN, Errno::REMOTEIO]].concat();
     known.iter().any(|known| known.raw_os_error() == number)
-}
-
-/// Whether this error from `open` means that the file system does not support `O_DIRECT`.
-fn is_refusal(error: &io::Error) -> bool {
-    [Errno::INVAL, Errno::OPNOTSUPP].iter().any(|known| error.raw_os_error() == Some(known.raw_os_error()))
-}
-
-fn no_direct() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::Unsupported,
-        "this file system does not support direct I/O (O_DIRECT) in blocks of 4 KiB",
-    )
-}
-
-/// Whether the file system of `dir` supports direct I/O. False for tmpfs and ramfs, which may
-/// accept `O_DIRECT` but ignore it.
-#[cfg(target_os = "linux")]
-fn knows_direct(dir: &Path) -> io::Result<bool> {
-    const TMPFS: i64 = 0x0102_1994;
-    const RAMFS: i64 = 0x8584_58f6;
-    #[allow(clippy::useless_conversion, reason = "its type differs by architecture")]
-    let kind = i64::from(rustix::fs::statfs(dir)?.f_type) & 0xffff_ffff;
-    Ok(kind != TMPFS && kind != RAMFS)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn knows_direct(_: &Path) -> io::Result<bool> {
-    Ok(false)
-}
-
-/// The alignment in bytes that direct I/O on `file` needs; 0 if the kernel does not report it. A
-/// kernel that is too old to report it does not support sectors larger than a page.
-#[cfg(target_os = "linux")]
-fn direct_alignment(file: &File) -> u64 {
-    use rustix::fs::{AtFlags, StatxFlags, statx};
-
-    let found = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok();
-    let found = found.filter(|found| found.stx_mask & StatxFlags::DIOALIGN.bits() != 0);
-    found.map_or(0, |found| found.stx_dio_offset_align.max(found.stx_dio_mem_align).into())
-}
-
-#[cfg(not(target_os = "linux"))]
-fn direct_alignment(_: &File) -> u64 {
-    0
 }
 
 /// A file opened by [`RealDisk`], accessed with `pread` and `pwritev`.

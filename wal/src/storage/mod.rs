@@ -3,6 +3,7 @@
 pub(crate) mod borrow;
 #[cfg(target_os = "linux")]
 pub(crate) mod btrfs;
+mod direct;
 pub(crate) mod disk;
 pub(crate) mod inode;
 pub(crate) mod map;
