@@ -371,6 +371,10 @@ pub enum AppendError {
         /// The highest legal number.
         max: u64,
     },
+    /// A spare segment could not be created or opened, because the process or the system has too
+    /// many open files. Nothing was written, and the log stays open.
+    #[error("the log cannot open another segment: too many open files; close some, or raise the limit")]
+    OutOfDescriptors,
 }
 
 impl AppendError {

@@ -120,6 +120,13 @@ pub enum JournalError {
         /// The number of the next item when the batch's turn came.
         next: u64,
     },
+    /// The process or the system has too many open files for another segment. The journal stays
+    /// usable.
+    #[error("journal {path} cannot open another segment: too many open files; close some, or raise the limit")]
+    OutOfDescriptors {
+        /// The journal's directory.
+        path: PathBuf,
+    },
 }
 
 impl JournalError {
@@ -141,6 +148,8 @@ impl JournalError {
     pub(super) fn of_write(path: &Path, error: &AppendError) -> JournalError {
         match error {
             AppendError::DiskFull { .. } => JournalError::DiskFull { path: path.to_owned() },
+            AppendError::OutOfDescriptors => JournalError::OutOfDescriptors { path: path.to_owned() },
+            AppendError::Unreadable { cause, .. } => JournalError::of_read(path, ReadError::clone(cause)),
             AppendError::OutOfRange { max, .. } => JournalError::too_large(path, "the end of its range", *max),
             AppendError::Closed { cause, .. } => JournalError::failed(path, cause.kind(), with_source(error)),
             _ => JournalError::failed(path, io::ErrorKind::Other, error.to_string()),

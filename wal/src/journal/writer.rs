@@ -170,8 +170,14 @@ impl<D: Disk> Writer<D> {
         let first_needed = if is_empty { u64::MAX } else { self.wal.reader().segment_start_of(self.state.front) };
         self.wal.release_from_now(first_needed);
 
+        // After a refusal the intent stays, and the next change tries again.
         match self.finish_intent() {
-            Err(StepError::Write(AppendError::DiskFull { .. }) | StepError::Read(_)) => Ok(()),
+            Err(
+                StepError::Write(
+                    AppendError::DiskFull { .. } | AppendError::OutOfDescriptors | AppendError::Unreadable { .. },
+                )
+                | StepError::Read(_),
+            ) => Ok(()),
             finished => finished,
         }
     }
@@ -269,10 +275,15 @@ impl<D: Disk> Writer<D> {
             self.check_files()?;
         }
 
-        if self.housekeeping.is_behind() {
-            self.housekeeping.prepare(&mut self.wal, now)?;
+        let prepared = if self.housekeeping.is_behind() {
+            self.housekeeping.prepare(&mut self.wal, now)
         } else {
-            self.housekeeping.on_idle(&mut self.wal, now)?;
+            self.housekeeping.on_idle(&mut self.wal, now)
+        };
+        match prepared {
+            // A later step tries again. Sync points and deletions need no descriptor, and go on.
+            Err(AppendError::OutOfDescriptors) => {}
+            prepared => prepared?,
         }
 
         self.housekeeping.poll_deletion(now)?;

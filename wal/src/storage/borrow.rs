@@ -55,13 +55,13 @@ impl ReadersLock {
 /// which is independent of the readers' `flock`. Only Linux has it.
 #[derive(Debug)]
 pub struct WriterMark {
-    dir: File,
+    pub(super) dir: Arc<File>,
 }
 
 impl WriterMark {
     /// A directory takes only shared record locks, so this sets one and then looks for others.
     pub(crate) fn set(dir: &Path) -> Result<WriterMark, LockError> {
-        let mark = WriterMark { dir: File::open(dir)? };
+        let mark = WriterMark { dir: Arc::new(File::open(dir)?) };
         record_lock(&mark.dir, RecordLock::Share);
         if record_lock(&mark.dir, RecordLock::FindOther) { Err(LockError::Held { pid: 0 }) } else { Ok(mark) }
     }

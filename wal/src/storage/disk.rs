@@ -5,12 +5,13 @@
 //! that can lose power.
 
 use std::fs::{File, OpenOptions};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSlice, Read, Seek, Write};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
 #[cfg(target_os = "linux")]
@@ -314,7 +315,7 @@ pub trait DiskMap: Send + Sync + 'static {
 
 /// A weak reference to a memory map. Its strong count drops to zero once no reader can access the
 /// mapped bytes.
-pub type Lease = std::sync::Weak<dyn std::any::Any + Send + Sync>;
+pub type Lease = Weak<dyn std::any::Any + Send + Sync>;
 
 /// How writes to a file reach the disk; chosen when the file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -355,6 +356,8 @@ pub struct RealDisk {
     pub(crate) absolute: Arc<PathBuf>,
     /// See [`Disk::cap_free_bytes`].
     free_bytes_max: Arc<AtomicU64>,
+    /// The directory, while a log is open in it. It is synced if the process has no descriptor left.
+    open_dir: Arc<Mutex<Weak<File>>>,
 }
 
 impl RealDisk {
@@ -365,13 +368,22 @@ impl RealDisk {
         let path = path.into();
         // This fails for an empty path or a deleted working directory, as the first access will.
         let absolute = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
-        RealDisk { path: Arc::new(path), absolute: Arc::new(absolute), free_bytes_max: Arc::new(u64::MAX.into()) }
+        RealDisk {
+            path: Arc::new(path),
+            absolute: Arc::new(absolute),
+            free_bytes_max: Arc::new(u64::MAX.into()),
+            open_dir: Arc::default(),
+        }
     }
 
     /// The path as it was passed to [`RealDisk::open`], not canonicalised.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    fn open_dir(&self) -> MutexGuard<'_, Weak<File>> {
+        self.open_dir.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn options(mode: WriteMode) -> OpenOptions {
@@ -497,7 +509,13 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        noted(File::open(&*self.absolute)?.sync_all())
+        // Prefer a new descriptor: an error is reported only once for each, and threads share the
+        // open one.
+        let dir = match File::open(&*self.absolute) {
+            Err(error) if lacks_descriptors(&error) => self.open_dir().upgrade().ok_or(error)?,
+            opened => Arc::new(opened?),
+        };
+        noted(dir.sync_all())
     }
 
     fn lock(&self, name: &str) -> Result<RealLock, LockError> {
@@ -555,7 +573,11 @@ impl Disk for RealDisk {
 
     fn random(&self) -> io::Result<u64> {
         let mut number = [0; 8];
-        File::open("/dev/urandom")?.read_exact(&mut number)?;
+        match File::open("/dev/urandom") {
+            // The standard library keys its hashers from the same source, without a descriptor.
+            Err(error) if lacks_descriptors(&error) => return Ok(RandomState::new().hash_one(std::process::id())),
+            opened => opened?.read_exact(&mut number)?,
+        }
         Ok(u64::from_ne_bytes(number))
     }
 
@@ -564,7 +586,9 @@ impl Disk for RealDisk {
     }
 
     fn mark_writer(&self, _: Sealed) -> Result<Option<WriterMark>, LockError> {
-        WriterMark::set(&self.absolute).map(Some)
+        let mark = WriterMark::set(&self.absolute)?;
+        *self.open_dir() = Arc::downgrade(&mark.dir);
+        Ok(Some(mark))
     }
 
     fn is_on_device(&self, name: &str, range: Range<u64>, _: Sealed) -> io::Result<bool> {
@@ -576,6 +600,11 @@ impl Disk for RealDisk {
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Whether this error means that the process or the system has too many open files.
+pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
 /// Whether a read error means that the data on the disk is lost or corrupt, such as `EIO` or a file

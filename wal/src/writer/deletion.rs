@@ -68,7 +68,10 @@ impl<D: Disk> Deletion<D> {
 
     fn remove(&self) -> Result<(), AppendError> {
         match self.files {
-            Obsolete::Joint { first, .. } => joint_release::finish(&self.disk).map_err(failed("remove", first)),
+            Obsolete::Joint { first, count } => {
+                let kept = first + count;
+                joint_release::remove_marked(&self.disk, first + 1..kept, kept).map_err(failed("remove", first))
+            }
             Obsolete::Segment(id) | Obsolete::BorrowedSegment(id) | Obsolete::Spare(id) => {
                 remove_if_there(&self.disk, &segment_name(id)).map_err(failed("remove", id))?;
                 // After a power failure, a gap between two segments would look like damage.

@@ -10,10 +10,10 @@ use std::io;
 use std::ops::Range;
 
 use crate::format::{segment_name, segment_of};
-use crate::storage::disk::{Disk, WriteMode};
+use crate::storage::disk::{Disk, WriteMode, remove_if_there};
 use crate::storage::space_wait::SpaceWait;
 
-/// Marks the segments `ids`, which must be the oldest of the log, for deletion by [`finish`].
+/// Marks the segments `ids`, which must be the oldest of the log, for deletion by [`remove_marked`].
 pub(crate) fn begin<D: Disk>(disk: &D, ids: Range<u64>, wait: &SpaceWait) -> io::Result<()> {
     let marker = marker_name(ids.end);
     match wait.repeat(|| disk.rename(&segment_name(ids.start), &marker)) {
@@ -26,16 +26,20 @@ pub(crate) fn begin<D: Disk>(disk: &D, ids: Range<u64>, wait: &SpaceWait) -> io:
 pub(crate) fn finish<D: Disk>(disk: &D) -> io::Result<()> {
     let names = disk.list()?;
     let Some(kept) = first_kept(&names) else { return Ok(()) };
+    remove_marked(disk, names.iter().filter_map(|name| segment_of(name)).filter(|id| *id < kept), kept)
+}
 
+/// Deletes the segments `ids`, and then the marker that names the segment `kept`. Opens no file.
+pub(crate) fn remove_marked<D: Disk>(disk: &D, ids: impl Iterator<Item = u64>, kept: u64) -> io::Result<()> {
     // The marker file must be durable before the first segment is deleted. It may be removed only
     // after all deletions are durable.
     disk.sync_dir()?;
-    for name in names.iter().filter(|name| segment_of(name).is_some_and(|id| id < kept)) {
-        disk.remove(name)?;
+    for id in ids {
+        remove_if_there(disk, &segment_name(id))?;
     }
     disk.sync_dir()?;
 
-    disk.remove(&marker_name(kept))?;
+    remove_if_there(disk, &marker_name(kept))?;
     disk.sync_dir()
 }
 

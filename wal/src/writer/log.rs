@@ -211,8 +211,8 @@ impl<D: Disk> Wal<D> {
     /// rotate to the next segment, but writes no entry.
     ///
     /// # Errors
-    /// [`AppendError::DiskFull`] if even the segment reserved for a full disk is used up. Any other
-    /// error closes the log for good.
+    /// [`AppendError::DiskFull`] if even the segment reserved for a full disk is used up, or
+    /// [`AppendError::OutOfDescriptors`]. Any other error closes the log for good.
     pub fn prepare_reset(&mut self) -> Result<(), AppendError> {
         self.check_open()?;
         self.make_room(|_| SMALL_RECORD)
@@ -335,8 +335,8 @@ impl<D: Disk> Wal<D> {
         if !self.takes_sync_point() {
             return match self.ensure(&[self.options.segment_bytes], 1) {
                 Ok(()) => self.rotate(self.options.segment_bytes).and_then(|()| self.sync()),
-                // A sync point is not urgent, so ignore the full disk. The next call retries.
-                Err(AppendError::DiskFull { .. }) => Ok(()),
+                // A sync point is not urgent, so ignore the refusal. The next call retries.
+                Err(AppendError::DiskFull { .. } | AppendError::OutOfDescriptors) => Ok(()),
                 Err(error) => Err(error),
             };
         }
@@ -359,7 +359,8 @@ impl<D: Disk> Wal<D> {
     /// `budget_bytes` of zeros. Call this method when the log is idle.
     ///
     /// # Errors
-    /// The first error other than a full disk closes the log for good.
+    /// After [`AppendError::OutOfDescriptors`], call it again later. Any other error closes the log
+    /// for good. A full disk is no error.
     pub fn prepare(&mut self, budget_bytes: u64) -> Result<PrepareState, AppendError> {
         self.check_open()?;
         self.shared.sweep_held(&self.counters);
@@ -372,7 +373,7 @@ impl<D: Disk> Wal<D> {
             Ok(false) => self.pool.prepare(budget_bytes, &self.counters),
             Err(failure) => Err(failure),
         };
-        state.map_err(|failure| self.close_for(failure))
+        state.map_err(|failure| self.refuse_or_close(failure))
     }
 
     /// Zero-fills a part of the active segment's unused space, if the segment became active before
@@ -590,8 +591,13 @@ impl<D: Disk> Wal<D> {
             Err(failure) if failure.is_full() => {
                 Err(AppendError::DiskFull { segment_bytes: self.options.segment_bytes })
             }
-            Err(failure) => Err(self.close_for(failure)),
+            Err(failure) => Err(self.refuse_or_close(failure)),
         }
+    }
+
+    /// Handles a failure of the pool that came before any change of the log.
+    fn refuse_or_close(&mut self, failure: Failure) -> AppendError {
+        if failure.lacks_descriptors() { AppendError::OutOfDescriptors } else { self.close_for(failure) }
     }
 
     /// Rotates to the next segment if a metadata record does not fit into the active segment.

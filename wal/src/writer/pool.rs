@@ -11,7 +11,7 @@
 //! may use it.
 //!
 //! A node with small segments has hundreds of spare files. Those beyond the first [`KEPT_OPEN`] are
-//! open only while they are being prepared.
+//! open only while they are being prepared, or when an append is about to use them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,7 +20,9 @@ use std::sync::atomic::Ordering;
 
 use crate::error::SegmentId;
 use crate::format::segment_name;
-use crate::storage::disk::{DIRECT_BYTES, Disk, DiskFile, WriteMode, is_full, is_unreadable, remove_if_there};
+use crate::storage::disk::{
+    DIRECT_BYTES, Disk, DiskFile, WriteMode, is_full, is_unreadable, lacks_descriptors, remove_if_there,
+};
 use crate::storage::space_wait::SpaceWait;
 use crate::types::{Counters, Options, PrepareState, SyncMethod};
 
@@ -35,6 +37,11 @@ pub(crate) struct Failure {
 impl Failure {
     pub(crate) fn is_full(&self) -> bool {
         is_full(&self.cause)
+    }
+
+    /// Whether a file could not be opened or created for lack of a descriptor, which changes nothing.
+    pub(crate) fn lacks_descriptors(&self) -> bool {
+        matches!(self.operation, "open" | "create") && lacks_descriptors(&self.cause)
     }
 
     /// Returns a closure for `map_err` that adds the operation and file position to an I/O error.
@@ -201,7 +208,7 @@ impl<D: Disk> Pool<D> {
         self.next_id = found.id + 1;
         Counters::add(&counters.bytes_on_disk, len);
         self.push(if found.recycled && found.len == len {
-            self.recycled(found.id, file, len)
+            self.recycled(found.id, Some(file), len)
         } else {
             // The file's content is unknown: zero-filling may be incomplete, and a header block may
             // be partly written.
@@ -242,9 +249,9 @@ impl<D: Disk> Pool<D> {
         changed.map(|()| true)
     }
 
-    fn recycled(&self, id: u64, file: D::File, capacity: u64) -> Prepared<D::File> {
+    fn recycled(&self, id: u64, file: Option<D::File>, capacity: u64) -> Prepared<D::File> {
         let warmed = if self.warms { 0 } else { capacity };
-        Prepared { id, file: Some(file), capacity, recycled: true, filled: capacity, warmed }
+        Prepared { id, file, capacity, recycled: true, filled: capacity, warmed }
     }
 
     /// Renames the file of a trimmed segment to turn the file into a spare segment. The caller must
@@ -270,7 +277,8 @@ impl<D: Disk> Pool<D> {
             renamed => renamed.map_err(Failure::at("recycle", id, 0))?,
         }
         self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
-        let file = self.disk.open(&name, Some(self.mode)).map_err(Failure::at("open", next, 0))?;
+        // If this fails, the file is opened when it is needed.
+        let file = self.disk.open(&name, Some(self.mode)).ok();
 
         self.no_space = false;
         self.next_id += 1;
@@ -279,14 +287,15 @@ impl<D: Disk> Pool<D> {
         Ok(true)
     }
 
-    /// Whether [`Pool::ensure`] would change nothing.
+    /// Whether [`Pool::ensure`] would allocate nothing.
     pub(crate) fn has(&self, capacities: &[u64], spare: usize) -> bool {
         self.waiting.len() >= capacities.len() + spare
             && self.waiting.iter().zip(capacities).all(|(prepared, capacity)| prepared.capacity >= *capacity)
     }
 
     /// Makes sure that the pool has one file for each element of `capacities`, with at least that
-    /// size, followed by `spare` further files. Allocates or extends files as needed.
+    /// size, followed by `spare` further files. Allocates or extends files as needed, and opens the
+    /// former ones, so that the rotations into them need no descriptor.
     pub(crate) fn ensure(&mut self, capacities: &[u64], spare: usize, counters: &Counters) -> Result<(), Failure> {
         while self.waiting.len() < capacities.len() + spare {
             Counters::add(&counters.late_allocations, 1);
@@ -302,6 +311,22 @@ impl<D: Disk> Pool<D> {
                 }
             }
             extended?;
+        }
+        self.open_first(capacities.len())
+    }
+
+    /// Opens the first `count` spare files. After an error, no more than usual stay open.
+    pub(crate) fn open_first(&mut self, count: usize) -> Result<(), Failure> {
+        for at in 0..count.min(self.waiting.len()) {
+            match self.waiting[at].take_file(&self.disk, self.mode) {
+                Ok(file) => self.waiting[at].file = Some(file),
+                // `replace_deleted` recreates the file before any rotation.
+                Err(failure) if failure.cause.kind() == io::ErrorKind::NotFound => {}
+                Err(failure) => {
+                    (0..at).for_each(|opened| self.maybe_close(opened));
+                    return Err(failure);
+                }
+            }
         }
         Ok(())
     }
@@ -470,26 +495,20 @@ impl<D: Disk> Pool<D> {
             }
             created => (created, false),
         };
+        // Remove nothing after this error: it does not tell whether the file exists.
+        let file = created.map_err(|cause| self.failed(Failure::at("create", id, 0)(cause)))?;
 
         // Sync the file's length now. Once the previous segment is sealed, recovery treats a
         // missing or short file for the next segment as data loss (see `check_successor`).
-        let made = created.and_then(|file| {
-            file.allocate(self.segment_bytes)?;
-            file.sync_data()?;
-            Ok(file)
-        });
-        let file = match made {
-            Ok(file) => file,
-            Err(cause) => {
-                // Remove a file that was just created, to free its space; best effort. Keep a file
-                // that existed before: recovery treats a missing file after a sealed segment as
-                // data loss.
-                if !existed {
-                    let _ = self.disk.remove(&name);
-                }
-                return Err(self.failed(Failure::at("create", id, 0)(cause)));
+        if let Err(cause) = file.allocate(self.segment_bytes).and_then(|()| file.sync_data()) {
+            // Remove a file that was just created, to free its space; best effort. Keep a file that
+            // existed before: recovery treats a missing file after a sealed segment as data loss.
+            drop(file);
+            if !existed {
+                let _ = self.disk.remove(&name);
             }
-        };
+            return Err(self.failed(Failure::at("create", id, 0)(cause)));
+        }
 
         // A power failure before this sync may lose the file, which has no records yet.
         self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;

@@ -28,7 +28,7 @@ use crate::format::{
 };
 use crate::reader::index::SegmentIndex;
 use crate::reader::view::View;
-use crate::storage::disk::{Disk, WriteMode};
+use crate::storage::disk::{Disk, WriteMode, lacks_descriptors};
 use crate::storage::map::Mirror;
 use crate::types::{Counters, SyncMethod};
 use crate::writer::deletion::Obsolete;
@@ -139,6 +139,7 @@ impl<D: Disk> Wal<D> {
             return Ok(false);
         }
 
+        self.ensure(&[self.options.segment_bytes], 0)?;
         self.rotate(self.options.segment_bytes)?;
         while self.release_step()? {}
         Ok(true)
@@ -213,7 +214,8 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Seals the active segment and begins the next one, which must be allocated already.
+    /// Seals the active segment and begins the next one, which [`Wal::ensure`] must have opened. A
+    /// rotation cannot be refused halfway, so it does without any further descriptor.
     pub(crate) fn rotate(&mut self, capacity: u64) -> Result<(), AppendError> {
         self.check_in_place()?;
         if !self.active.sealed {
@@ -229,6 +231,9 @@ impl<D: Disk> Wal<D> {
         self.begin_segment(next).map_err(|failure| self.close_for(failure))?;
         Counters::add(&self.counters.rotations, 1);
         Counters::add(&self.counters.segments, 1);
+
+        // Best effort: `ensure` tries again before the next rotation.
+        let _ = self.pool.open_first(1);
         Ok(())
     }
 
@@ -249,13 +254,18 @@ impl<D: Disk> Wal<D> {
         let (file, map, mirror) = if self.options.sync == SyncMethod::Direct {
             let mirror = self.take_mirror(capacity).map_err(Failure::at("take memory for", id, 0))?;
             let direct = self.disk.open(&segment_name(id), Some(WriteMode::Direct));
-            (direct.map_err(Failure::at("open", id, 0))?, mirror.view(), Some(mirror))
+            // The same blocks can be written through the page cache.
+            let file = if_descriptors_suffice(direct).map_err(Failure::at("open", id, 0))?.unwrap_or(file);
+            (file, Some(mirror.view()), Some(mirror))
         } else {
-            let map = self.shared.maps().map(&file, capacity, &[]).map_err(Failure::at("map", id, 0))?;
-            (file, map, None)
+            // Without a map, the first reader makes one.
+            let map = if_descriptors_suffice(self.shared.maps().map(&file, capacity, &[]));
+            (file, map.map_err(Failure::at("map", id, 0))?, None)
         };
         let view = Arc::new(View::new(id, salt, capacity, OPENING_BYTES, self.shared.maps()));
-        view.set_map(map);
+        if let Some(map) = map {
+            view.set_map(map);
+        }
 
         let mut active = Active {
             view: Arc::clone(&view),
@@ -406,6 +416,14 @@ impl<D: Disk> Wal<D> {
             points = segment.points.to_vec(&segment.view);
         }
         EncodedFooter { payload: footer.encode(&points), points: points.len() }
+    }
+}
+
+/// Turns a lack of descriptors into `None`.
+fn if_descriptors_suffice<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
+    match opened {
+        Err(cause) if lacks_descriptors(&cause) => Ok(None),
+        opened => opened.map(Some),
     }
 }
 

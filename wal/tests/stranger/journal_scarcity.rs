@@ -132,7 +132,9 @@ fn play_with_few_descriptors(seed: u64) {
             if model.after(&call).is_some()
                 && let Err(error) = make(&journal, &mut model, &call)
             {
-                assert!(!matches!(error, JournalError::Failed { .. }), "{error}");
+                let is_refusal =
+                    matches!(error, JournalError::OutOfDescriptors { .. } | JournalError::Unreadable { .. });
+                assert!(is_refusal, "{error}");
             }
             assert_eq!(journal.range(), model.range());
         }
