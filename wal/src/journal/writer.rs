@@ -187,11 +187,11 @@ impl<D: Disk> Writer<D> {
         let tail = self.wal.tail();
         if self.state.awaits_reset() {
             self.write_with(|wal| wal.reset(LogBase { index: tail.index + 1, next_offset: end, ..tail }))?;
-        } else if end < tail.next_offset {
-            // Even a no-op must leave the reserve segment: a segment that supersedes entries is
-            // deleted only together with theirs, after the log has moved on to another.
-            let entry = [self.superseding_entry(end)?];
-            self.write_with(|wal| wal.allocate_for(&entry, 1).and_then(|_| wal.append(&entry)))?;
+        } else {
+            if end < tail.next_offset {
+                let entry = [self.superseding_entry(end)?];
+                self.write_with(|wal| wal.allocate_for_truncation(&entry[0]).and_then(|()| wal.append(&entry)))?;
+            }
             self.wal.maybe_end_tied_run()?;
         }
         Ok(self.store(State { intended_end: None, ..self.state.clone() })?)

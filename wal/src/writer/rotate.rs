@@ -148,17 +148,29 @@ impl<D: Disk> Wal<D> {
     /// Begins a new segment after a truncation, if the last segments each supersede entries of
     /// their predecessor. Such a run is deleted only as a whole, and frequent truncations would
     /// extend it for ever. Nearly empty segments do not count, which bounds the wasted space.
+    ///
+    /// On a full disk this takes the reserve, because no trim could free the run otherwise.
     pub(crate) fn maybe_end_tied_run(&mut self) -> Result<(), AppendError> {
         let segment_bytes = self.options.segment_bytes;
         if self.shared.read().bytes_tied_to_active().is_none_or(|bytes| bytes < segment_bytes) {
             return Ok(());
         }
 
-        match self.ensure(&[segment_bytes], 1) {
+        match self.ensure(&[segment_bytes], 0) {
             Ok(()) => self.rotate(segment_bytes).and_then(|()| self.sync()),
             Err(AppendError::DiskFull { .. }) => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Allocates what a journal's truncation by the entry `frame` needs. If that ties the active
+    /// segment to earlier ones, a spare must remain: they are deleted only together, after the log
+    /// has moved on to another segment.
+    pub(crate) fn allocate_for_truncation(&mut self, frame: &Frame) -> Result<(), AppendError> {
+        self.allocate_for(std::slice::from_ref(frame), 1)?;
+
+        let before_active = self.shared.read().segments.last().map_or(0, |active| active.opened_at.index);
+        if frame.header().index <= before_active { self.ensure(&[], 1) } else { Ok(()) }
     }
 
     /// Deletes the spare segments beyond [`crate::Options::prepared_segments`].
