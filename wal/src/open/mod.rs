@@ -375,6 +375,7 @@ fn settle<D: Disk>(
     if readers_lock.has_earlier_readers {
         copy_torn_segments(&disk, ended, prepared)?;
     }
+    let prepared = if identity.is_journal() { make_room_for_torn_write(&disk, ended, prepared)? } else { prepared };
 
     let mode = options.sync.mode_of_others();
     let id = ended.view.id;
@@ -477,6 +478,26 @@ fn copy_torn_segments<D: Disk>(disk: &D, ended: &Ended, prepared: &[FoundPrepare
         replace_by_copy(disk, id).map_err(io_at("copy, for the readers that the program still has,", id, 0))?;
     }
     Ok(())
+}
+
+/// Saves a journal's torn write, if necessary in the space of spare segments, and returns the
+/// remaining spares. A journal that does not open cannot be trimmed to make room.
+fn make_room_for_torn_write<'a, D: Disk>(
+    disk: &D,
+    ended: &Ended,
+    prepared: &'a [FoundPrepared],
+) -> Result<&'a [FoundPrepared], OpenError> {
+    let last_torn = prepared.iter().rposition(|spare| spare.unfinished_to > 0);
+    let (id, torn) = match (&ended.ending, last_torn) {
+        (Ending::Torn { used_to }, _) => (ended.view.id, ended.at..*used_to),
+        (_, Some(at)) => (prepared[at].id, 0..prepared[at].unfinished_to),
+        (_, None) => return Ok(prepared),
+    };
+
+    // Keep the files with torn bytes, and the successor that a sealed segment's footer vouches for.
+    let needed = last_torn.map_or(usize::from(ended.sealed), |at| at + 1);
+    let deleted = torn_tail::save_in_place_of_spares(disk, id, torn, prepared.get(needed..).unwrap_or_default())?;
+    Ok(&prepared[..prepared.len() - deleted])
 }
 
 /// Repairs the end of the log's last segment, `file`. Erases a torn write. Restores a hard state's

@@ -4,14 +4,17 @@
 //! inspection. The first [`CUT_FILES`] torn writes get a file each. Later torn writes, and any that
 //! are found while the disk is full, are appended to the shared file [`CUT_AREA`]. That file is
 //! preallocated, so that a full disk does not keep a node from starting. If a torn write does not
-//! fit even there, the log does not open.
+//! fit even there, a journal gives up spare segments for it. Otherwise the log does not open.
 
 use std::io;
+use std::ops::Range;
 
 use crate::error::{OpenError, SegmentId};
+use crate::format::segment_name;
 use crate::open::io_at;
 use crate::storage::disk::{Disk, DiskFile, WriteMode, is_full};
 use crate::types::RecoveryReport;
+use crate::writer::pool::FoundPrepared;
 
 /// Name of the preallocated file that collects copies of torn writes.
 ///
@@ -100,6 +103,36 @@ pub(crate) fn save<D: Disk>(
         Err(cause) => return Err(io_at("keep the cut bytes of", id, from)(cause)),
     }
     Ok(())
+}
+
+/// Like [`save`], but on a full disk deletes `spares` from the last one on, until the copy fits.
+/// Returns how many it has deleted. A later [`save`] of the same bytes finds the copy.
+pub(crate) fn save_in_place_of_spares<D: Disk>(
+    disk: &D,
+    id: u64,
+    torn: Range<u64>,
+    spares: &[FoundPrepared],
+) -> Result<usize, OpenError> {
+    let file = disk.open(&segment_name(id), None).map_err(io_at("open", id, 0))?;
+    let mut left = spares;
+
+    loop {
+        let refusal = match save(disk, &file, id, torn.start, torn.end, &mut RecoveryReport::default()) {
+            Err(refusal @ OpenError::NoRoomForCut { .. }) => refusal,
+            saved => return saved.map(|()| spares.len() - left.len()),
+        };
+
+        let within_reach = CUT_AREA_BYTES + left.iter().map(|spare| spare.len).sum::<u64>();
+        let Some((last, rest)) = left.split_last() else { return Err(refusal) };
+        if torn.end - torn.start > within_reach {
+            return Err(refusal);
+        }
+
+        // Sync each removal, so that a power failure leaves no gap in the ids of the spare files.
+        let removed = disk.remove(&segment_name(last.id)).and_then(|()| disk.sync_dir());
+        removed.map_err(io_at("remove", last.id, 0))?;
+        left = rest;
+    }
 }
 
 fn write<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> io::Result<()> {
