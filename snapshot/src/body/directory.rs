@@ -2,7 +2,7 @@
 
 use std::io;
 
-use graven_wal::{Disk, DiskFile, WriteMode};
+use graven_wal::{Disk, DiskFile};
 
 use super::error::{BodyError, failed};
 use super::format::{Info, OWN_UNFINISHED, PARTIAL, SNAPSHOT_PREFIX, STATE_PREFIX, UNFINISHED};
@@ -56,7 +56,7 @@ pub fn remove_in_steps<D: Disk>(disk: &D, file_name: &str, mut pause: impl FnMut
 
     // The open file is truncated gradually after its removal. If it cannot be opened, the removal
     // frees all its space at once.
-    let file = disk.open(file_name, Some(WriteMode::Buffered)).ok();
+    let file = disk.open_for_deletion(file_name).ok();
     remove(disk, file_name)?;
 
     let Some(file) = file else { return Ok(()) };

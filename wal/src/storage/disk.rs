@@ -62,6 +62,12 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// `NotFound` if there is no such file, or a disk error.
     fn open(&self, name: &str, mode: Option<WriteMode>) -> io::Result<Self::File>;
 
+    /// Opens a file only for [`DiskFile::give_back`], without preparing it for writes.
+    #[doc(hidden)]
+    fn open_for_deletion(&self, name: &str) -> io::Result<Self::File> {
+        self.open(name, Some(WriteMode::Buffered))
+    }
+
     /// The length of a file, which may belong to another part of the program.
     ///
     /// # Errors
@@ -474,6 +480,12 @@ impl Disk for RealDisk {
             crate::storage::xfs::unshare(&file);
         }
         Ok(RealFile::new(file, mode.unwrap_or_default()))
+    }
+
+    fn open_for_deletion(&self, name: &str) -> io::Result<RealFile> {
+        // On XFS, `open` would first copy all blocks that the file shares with another.
+        let file = Self::options(WriteMode::Buffered).open(self.absolute.join(name))?;
+        Ok(RealFile::new(file, WriteMode::Buffered))
     }
 
     #[cfg(target_os = "linux")]

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use crate::error::{AppendError, SegmentId};
 use crate::format::segment_name;
-use crate::storage::disk::{Disk, WriteMode, remove_if_there};
+use crate::storage::disk::{Disk, remove_if_there};
 use crate::types::Counters;
 use crate::writer::joint_release;
 use crate::writer::log::Wal;
@@ -49,7 +49,7 @@ impl<D: Disk> Deletion<D> {
     pub fn run(&self, free: impl FnOnce(D::File)) -> Result<(), AppendError> {
         let delete = || {
             let file = match self.files {
-                Obsolete::Segment(id) => self.disk.open(&segment_name(id), Some(WriteMode::Buffered)).ok(),
+                Obsolete::Segment(id) => self.disk.open_for_deletion(&segment_name(id)).ok(),
                 _ => None,
             };
             self.remove()?;
