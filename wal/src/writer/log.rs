@@ -120,10 +120,23 @@ impl<F: DiskFile> Active<F> {
         mirror.zero(end, to);
         wait.repeat(|| self.file.write_at(from, mirror.block(from, to)))
     }
+
+    /// How many zeros follow the next records, which end at `end`. The next write overwrites them.
+    fn zeros_after(&self, end: u64) -> u64 {
+        // A reused file still holds old records. Zeros where the next record would begin keep
+        // recovery from mistaking an old record for a new one.
+        let mark_bytes = if self.recycled { PREFIX_BYTES as u64 } else { 0 };
+
+        // Write a block as a whole the first time. For a part of it, the kernel would first read
+        // the block, unless it is still cached. Direct I/O pads its writes anyway.
+        let block_end = (end + mark_bytes).next_multiple_of(DIRECT_BYTES);
+        let enters_block = block_end > (self.written + mark_bytes).next_multiple_of(DIRECT_BYTES);
+        if enters_block && self.mirror.is_none() { block_end.min(self.capacity) - end } else { mark_bytes }
+    }
 }
 
-/// Padding after a record, and between the two copies of a hard state.
-pub(crate) static PADDING: [u8; 4096] = [0; 4096];
+/// Padding after a record or a write, and between the two copies of a hard state.
+pub(crate) static PADDING: [u8; 4096 + PREFIX_BYTES] = [0; 4096 + PREFIX_BYTES];
 
 impl<D: Disk> Wal<D> {
     /// Durably creates a log in an empty directory. `first` holds the log's initial entries.
@@ -686,13 +699,11 @@ impl<D: Disk> Wal<D> {
     /// Writes records at the end of the active segment; `end` is the file position after them.
     pub(crate) fn write(&mut self, slices: &mut [IoSlice<'_>], end: u64) -> Result<(), AppendError> {
         let at = self.active.written;
-        let written = if self.active.recycled && !self.active.sealed {
-            // A reused file still holds old records. End the write with zeros where the next record
-            // would begin, so that recovery does not mistake an old record for a new record. The
-            // next write overwrites the zeros.
-            let mut marked = slices.to_vec();
-            marked.push(IoSlice::new(&PADDING[..PREFIX_BYTES]));
-            self.active.write_at(at, &mut marked, &self.space_wait)
+        let zeros = self.active.zeros_after(end);
+        let written = if zeros > 0 {
+            let mut padded = slices.to_vec();
+            padded.push(IoSlice::new(&PADDING[..zeros as usize]));
+            self.active.write_at(at, &mut padded, &self.space_wait)
         } else {
             self.active.write_at(at, slices, &self.space_wait)
         };

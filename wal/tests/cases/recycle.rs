@@ -83,7 +83,11 @@ fn recycled_log() -> (SimDisk, Vec<Frame>, String) {
     while wal.stats().recycled < 3 || wal.stats().rotations < 12 {
         turn(&mut wal, 4);
     }
-    turn(&mut wal, 1);
+    // End in the first blocks of a segment, so that the later ones still have their old records.
+    let rotations = wal.stats().rotations;
+    while wal.stats().rotations == rotations {
+        turn(&mut wal, 1);
+    }
     let kept = read_all(&wal.reader());
     wal.close().expect("no fault");
     let found = inspect::verify(&disk).expect("closed");
