@@ -101,5 +101,12 @@ pub(crate) fn create_directory(dir: &Path) -> io::Result<()> {
 
     // Sync the parent directory, or a power failure could lose `dir` and with it the whole log. Do
     // so even if `dir` existed, because its directory entry may not be synced yet.
-    RealDisk::open(dir.join("..")).sync_dir()
+    match RealDisk::open(dir.join("..")).sync_dir() {
+        // A parent that may be entered but not read cannot be opened. Sync the whole file system.
+        #[cfg(target_os = "linux")]
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Ok(rustix::fs::syncfs(std::fs::File::open(dir)?)?)
+        }
+        synced => synced,
+    }
 }

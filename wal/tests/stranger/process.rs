@@ -77,6 +77,22 @@ fn the_root_of_a_new_file_system_counts_as_empty() {
     Wal::open_or_create(&dir, options()).expect("opens");
 }
 
+/// Root may read any directory, so this proves something only for another user.
+#[test]
+#[cfg(target_os = "linux")]
+fn a_log_is_created_under_a_parent_that_cannot_be_read() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let parent = tempfile::tempdir().expect("a directory");
+    let set_mode = |mode| std::fs::set_permissions(&parent, PermissionsExt::from_mode(mode)).expect("is ours");
+    set_mode(0o311);
+
+    let opened = Wal::open_or_create(parent.path().join("log"), options());
+
+    set_mode(0o700);
+    opened.expect("opens");
+}
+
 #[test]
 fn a_map_beyond_the_end_of_its_file_raises_no_signal() {
     let dir = tempfile::tempdir().expect("a directory");
