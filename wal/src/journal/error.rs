@@ -38,7 +38,9 @@ pub enum JournalError {
         cause: ReadError,
     },
     /// The disk has no room for another segment. The journal stays usable.
-    #[error("the disk of journal {path} is full; free space there, or trim the journal")]
+    #[error(
+        "the disk of journal {path} has no room for another segment; free space there, trim items if it has any, or lower Options::segment_bytes"
+    )]
     DiskFull {
         /// The journal's directory.
         path: PathBuf,
