@@ -15,7 +15,7 @@ use graven_net::bulk::CheckpointExchange;
 use graven_net::peer::{PeerConfig, PeerEvent, PeerPlane, Roster, RosterEntry};
 use graven_net::tls::{Authority, TlsFiles, TlsIdentity};
 use graven_raft::wal::{noop_frame, record_frame};
-use graven_raft::{AppendHead, Config, Core, Entry, Index, Membership, Message, NodeId, Output, Restored, Tick};
+use graven_raft::{AppendHead, Config, Core, Entry, Index, LogId, Membership, Message, NodeId, Output, Restored, Tick};
 use graven_snapshot::{self as snapshot, Checkpoint};
 use graven_wal::{Disk, Frame, Identity, LogBase, Options, RealDisk, Wal};
 use tokio::sync::mpsc;
@@ -159,6 +159,10 @@ impl Node {
                     self.core.receive(self.now(), from, message);
                 }
                 PeerEvent::Append { from, head, frames, .. } => {
+                    self.check_chain(head.prev, head.prev_chain)?;
+                    for frame in &frames {
+                        self.check_chain(Entry::from(frame).id, frame.header().chain.0)?;
+                    }
                     self.core.receive_append(self.now(), from, head, frames.iter().map(Entry::from).collect());
                     self.drain(frames).await?;
                 }
@@ -204,7 +208,8 @@ impl Node {
                     let bytes = batch.iter().map(|frame| frame.encoded_len() as u64).sum();
                     self.core.sent(self.now(), to, request, prev.index + batch.len() as u64, bytes, epoch);
 
-                    let head = AppendHead { term, prev, prev_chain: 0, commit, request, epoch };
+                    let prev_chain = self.chain_of(prev)?.ok_or("the entry before an append is missing")?;
+                    let head = AppendHead { term, prev, prev_chain, commit, request, epoch };
                     let _ = self.plane.send_append(to, head, batch);
                 }
                 Output::Commit { up_to } => self.apply(up_to)?,
@@ -220,6 +225,26 @@ impl Node {
             }
         }
         Ok(())
+    }
+
+    /// The hash of the log up to the entry `id`, if the log has that entry or begins after it.
+    fn chain_of(&self, id: LogId) -> Result<Option<u64>> {
+        let log = self.wal.reader();
+        let found = if (log.first_index()..=self.wal.last_index()).contains(&id.index.0) {
+            LogBase::after(&log.header(id.index.0)?)
+        } else {
+            log.base()
+        };
+        Ok((found.index == id.index.0 && found.term == id.term.0).then_some(found.chain.0))
+    }
+
+    /// Fails if this log has the entry `id` with another history than the leader's. The core
+    /// compares only terms and indexes, and `Wal::append` sees only the entries that are new.
+    fn check_chain(&self, id: LogId, leaders_chain: u64) -> Result {
+        match self.chain_of(id)? {
+            Some(chain) if chain != leaders_chain => Err(format!("the logs differ at entry {}", id.index).into()),
+            _ => Ok(()),
+        }
     }
 
     fn apply(&mut self, up_to: Index) -> Result {
