@@ -13,8 +13,6 @@ use crate::for_seeds;
 use crate::hooked_disk::Hooked;
 use crate::journal::{Call, Model};
 
-/// A truncation can tie the segment of the first item to two earlier ones.
-const TIED_SEGMENTS_MAX: u64 = 3;
 /// The size of the file that is preallocated for torn writes.
 const CUT_AREA_BYTES: u64 = 1 << 20;
 /// Set in the process whose descriptors a test may use up.
@@ -32,14 +30,28 @@ fn a_trim_makes_room_on_a_full_disk_whatever_was_truncated() {
 
         let mut model = Model::default();
         for _ in 0..6 {
-            while try_append(&journal, &mut model, 1000 + random.below(5000)) {}
+            // Sometimes other files fill the disk, after the truncations.
+            let is_filled_later = random.below(3) == 0;
+            if is_filled_later {
+                disk.full(None);
+            }
+            let append_count = if is_filled_later { 20 } else { u64::MAX };
+            for _ in 0..append_count {
+                if !try_append(&journal, &mut model, 1000 + random.below(5000)) {
+                    break;
+                }
+            }
 
             let mut cut = 0;
-            for _ in 0..random.below(3) {
+            for _ in 0..random.below(6) {
                 let items = model.range();
                 cut = items.start + random.below(items.end - items.start + 1);
                 make(&journal, &mut model, &Call::Truncate(cut)).expect("truncates");
                 try_append(&journal, &mut model, random.pick(&[6, 6, 3000]));
+            }
+
+            if is_filled_later {
+                disk.full(Some(disk.used_bytes()));
             }
 
             // Truncated items keep their space until all items before the cut are trimmed.
@@ -52,8 +64,9 @@ fn a_trim_makes_room_on_a_full_disk_whatever_was_truncated() {
             }
 
             let has_room = try_append(&journal, &mut model, 6000);
+            // With room for only two segments, a journal must be trimmed completely.
             let segments = journal.stats().segments;
-            assert!(has_room || (front < end && segments <= TIED_SEGMENTS_MAX), "{segments} segments for {model:?}");
+            assert!(has_room || (front < end && segments == 1), "{segments} segments for {model:?}");
             assert_eq!(Model::of(&journal), model);
         }
     });
