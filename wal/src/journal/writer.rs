@@ -130,7 +130,11 @@ impl<D: Disk> Writer<D> {
         check_numbers(0, self.end() + item_count)?;
         self.finish_intent()?;
 
-        self.write(&batch::entries(self.wal.tail(), batches))?;
+        let entries = batch::entries(self.wal.tail(), batches);
+        match self.write(&entries) {
+            Err(AppendError::DiskFull { .. }) if self.wal.maybe_leave_tied_segment()? => self.write(&entries)?,
+            written => written?,
+        }
         self.contents.extend_to(self.end());
         Ok(())
     }

@@ -474,6 +474,14 @@ impl LogIndex {
         first_remaining == rest[0].opened_at.index + 1 || rest.iter().any(|segment| segment.reset)
     }
 
+    /// Whether the sealed segments have only entries below `index`, and must stay all the same,
+    /// because the active segment supersedes entries of theirs.
+    pub(crate) fn is_held_by_tie(&self, index: u64) -> bool {
+        let [sealed @ .., _] = self.segments.as_slice() else { return false };
+        let is_released = |segment: &SegmentIndex| segment.range().is_none_or(|(_, last)| last < index);
+        !sealed.is_empty() && sealed.iter().all(is_released) && !self.can_begin_at(sealed.len())
+    }
+
     /// If the last three segments can only be deleted together: the bytes in the two sealed ones.
     pub(crate) fn bytes_tied_to_active(&self) -> Option<u64> {
         let first = self.segments.len().checked_sub(3)?;

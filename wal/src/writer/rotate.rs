@@ -163,6 +163,20 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// Makes room on a full disk if the sealed segments are released, but tied to the active one:
+    /// moves on to the reserve. Once the active segment is released too, all of them can go.
+    /// Returns whether it did.
+    pub(crate) fn maybe_leave_tied_segment(&mut self) -> Result<bool, AppendError> {
+        if !self.shared.read().is_held_by_tie(self.release_to) || !self.has_reserve() {
+            return Ok(false);
+        }
+
+        self.ensure(&[self.options.segment_bytes], 0)?;
+        self.rotate(self.options.segment_bytes)?;
+        self.sync()?;
+        Ok(true)
+    }
+
     /// Allocates what a journal's truncation by the entry `frame` needs. If that ties the active
     /// segment to earlier ones, a spare must remain: they are deleted only together, after the log
     /// has moved on to another segment.
