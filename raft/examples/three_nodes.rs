@@ -163,7 +163,8 @@ impl Node {
                 let last = entries.last().map_or(prev.index, |logged| logged.entry.id.index);
                 let bytes = entries.iter().map(|logged| u64::from(logged.entry.meta.bytes)).sum();
 
-                // This log has no hash chain. `replicated_counter` in graven-net shows how to check one.
+                // This log has no hash chain. `replicated_counter` in graven-net shows how to check
+                // one.
                 let head = AppendHead { term, prev, prev_chain: 0, commit, request, epoch };
                 self.outbox.push(Packet { to, content: Content::Append(head, entries) });
                 reports.push_back(Done::Sent { to, request, last, bytes, epoch });

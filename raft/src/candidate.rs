@@ -11,13 +11,18 @@
 //! the candidate asks for pre-votes again, but keeps its ballot open. The ballot closes when the
 //! node leads, learns of a leader, abstains, or its term or membership changes. And a node refuses
 //! pre-votes while it syncs a vote, so that no new term overtakes that vote.
+//!
+//! A candidate with a slow disk is silent while it syncs its own vote. A faster node with a shorter
+//! log could overtake it in every term, and lose each one to it in turn while a third disk syncs.
+//! So the faster node waits for the request of such a [`Rival`].
 
 use std::collections::BTreeSet;
 
 use crate::core::Core;
 use crate::message::Message;
+use crate::paths::SYNC_MAX_US;
 use crate::quorum::{self, Verdict};
-use crate::types::{LogId, Membership, NodeId, Role, Term};
+use crate::types::{LogId, Membership, NodeId, Role, Term, Tick};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ballot {
@@ -42,6 +47,23 @@ impl Ballot {
     }
 }
 
+/// The last node with a longer log than this node's that has asked for pre-votes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Rival {
+    /// The term for which it has asked.
+    campaign: Term,
+    /// This node starts no election before this time, unless it votes or learns of a leader.
+    pub(crate) awaited_until: Tick,
+}
+
+impl Rival {
+    /// Waits for the rival's request for votes, if `term` is the one that it has asked for.
+    pub(crate) fn on_term(&mut self, now: Tick, term: Term) {
+        // Its vote may queue behind another sync.
+        self.awaited_until = if term == self.campaign { now.after(2 * SYNC_MAX_US) } else { now };
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
     Timeout,
@@ -62,7 +84,12 @@ impl Core {
             && self.is_needed()
             && !self.disk_stalled()
             && !self.hard_state_pending()
-            && self.now >= self.handicap.campaigns_from
+            && self.now >= self.campaigns_from()
+    }
+
+    /// The end of the time in which this node leaves the election to others.
+    pub(crate) fn campaigns_from(&self) -> Tick {
+        self.handicap.campaigns_from.max(self.rival.awaited_until)
     }
 
     fn votes(&self) -> bool {
@@ -101,6 +128,7 @@ impl Core {
         self.role = Role::Candidate;
         self.leader = None;
         self.ballot = Some(Ballot::default());
+        self.rival = Rival::default();
         self.enter_term(self.hard.term.next(), Some(self.config.id));
         self.restart_election_timer();
         self.report_role();
@@ -131,6 +159,10 @@ impl Core {
     }
 
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, campaign: Term, last: LogId) {
+        if last > self.log.last_id() {
+            self.rival.campaign = campaign;
+        }
+
         let is_syncing_vote = self.hard.vote.is_some() && self.hard_state_pending();
         let is_free = self.votes() && !self.has_live_leader() && !is_syncing_vote;
         let granted = is_free && campaign > self.hard.term && self.is_up_to_date(last);
@@ -154,6 +186,7 @@ impl Core {
         if deserves_vote && self.hard.vote == Some(from) {
             // Pre-votes that are still on their way would start a term that voids this vote.
             self.withdraw_candidacy();
+            self.rival = Rival::default();
             self.restart_election_timer();
             // The reply waits for the sync, so no candidate counts a vote that a power failure
             // could erase.

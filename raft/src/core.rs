@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use crate::candidate::Ballot;
+use crate::candidate::{Ballot, Rival};
 use crate::config::{Config, Restored};
 use crate::free_space::SpaceWatch;
 use crate::log::Log;
@@ -53,6 +53,7 @@ pub struct Core {
     pub(crate) heard_leader: Option<Tick>,
     pub(crate) election_due: Tick,
     pub(crate) handicap: Handicap,
+    pub(crate) rival: Rival,
     pub(crate) pre_votes: Ballot,
     /// The votes for this node in the current term, while it may still win that term.
     pub(crate) ballot: Option<Ballot>,
@@ -124,6 +125,7 @@ impl Core {
             heard_leader: None,
             election_due: now,
             handicap: Handicap::default(),
+            rival: Rival::default(),
             pre_votes: Ballot::default(),
             ballot: None,
             progress: Vec::new(),
@@ -176,7 +178,7 @@ impl Core {
         let election = waits.then_some(self.election_due);
         let leading = (self.role == Role::Leader).then(|| self.leader_deadline());
         let transfer = self.transfer.as_ref().map(|transfer| transfer.deadline);
-        let pause = Some(self.handicap.campaigns_from).filter(|from| *from > self.now);
+        let pause = Some(self.campaigns_from()).filter(|from| *from > self.now);
         let rest = [election, pause, leading, transfer, self.reads.deadline(), self.disk_deadline()];
         rest.into_iter().flatten().min()
     }
@@ -333,6 +335,7 @@ impl Core {
         self.hard = HardState { term, vote };
         self.verified = Index(0);
         self.heard_leader = None;
+        self.rival.on_term(self.now, term);
         self.persist_hard_state();
     }
 

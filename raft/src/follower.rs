@@ -4,6 +4,7 @@
 //! commits only entries that it has matched against the current leader's log, because the leader
 //! may still overwrite any later entries (Raft paper 5.3; figure 2, "last new entry").
 
+use crate::candidate::Rival;
 use crate::core::Core;
 use crate::message::{AppendHead, Message};
 use crate::output::{Alarm, Output};
@@ -142,6 +143,7 @@ impl Core {
         }
         self.heard_leader = Some(self.now);
         self.handicap.on_leader(self.now);
+        self.rival = Rival::default();
         self.restart_election_timer();
         true
     }

@@ -31,7 +31,8 @@ pub fn keep_spare<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
     grow_to_fit(disk, needed)
 }
 
-/// Like [`keep_spare`], but leaves a reserve file that is too large, because a deletion can be slow.
+/// Like [`keep_spare`], but leaves a reserve file that is too large, because a deletion can be
+/// slow.
 #[doc(hidden)]
 pub fn grow_spare<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
     needed_bytes(disk)?.map_or(Ok(()), |needed| grow_to_fit(disk, needed))

@@ -133,6 +133,30 @@ fn a_node_that_has_voted_starts_no_term_with_earlier_pre_votes() {
     assert_eq!(core.hard_state(), HardState { term: Term(2), vote: Some(n(2)) });
 }
 
+/// The slowest node votes for the fastest one, which the node with the longest log refuses.
+#[test]
+fn a_fast_node_with_a_shorter_log_does_not_duel_with_a_slow_one() {
+    for seed in 0..10 {
+        let mut cluster = Cluster::new(3, seed);
+        let (leader, others) = cluster.elect_and_others();
+        cluster.run_for(100 * MS);
+        cluster.isolate(leader);
+        cluster.propose(leader).unwrap();
+        cluster.isolate(others[0]);
+        cluster.run_for(SECOND);
+
+        for (node, sync_us) in [(leader, SECOND), (others[0], 100 * MS), (others[1], 1_600 * MS)] {
+            cluster.set_sync(node, sync_us);
+        }
+        let term = cluster.core(leader).term();
+        cluster.heal();
+
+        assert!(cluster.run_while(20 * SECOND, |cluster| cluster.leader().is_some()), "seed {seed}: no leader");
+        let elected_in = cluster.core(cluster.leader().unwrap()).term();
+        assert!(elected_in.0 <= term.0 + 3, "seed {seed}: from term {term} to {elected_in}");
+    }
+}
+
 #[test]
 fn a_stalled_leader_stays_unless_a_majority_is_twice_as_fast() {
     for (followers_us, stays) in [(2 * SECOND, true), (1_100 * MS, true), (800 * MS, false)] {

@@ -142,8 +142,8 @@ impl<D: Disk> Journal<D> {
     /// A batch has at most 16 MiB and 2,097,152 items. An empty batch only waits for earlier calls.
     ///
     /// # Errors
-    /// [`JournalError::TooLarge`], [`JournalError::DiskFull`] or [`JournalError::OutOfDescriptors`],
-    /// and nothing was appended.
+    /// [`JournalError::TooLarge`], [`JournalError::DiskFull`] or
+    /// [`JournalError::OutOfDescriptors`], and nothing was appended.
     pub fn append_batch(&self, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Range<u64>, JournalError> {
         let batch = Batch::encode(items, self.path())?;
         self.call(Operation::Append(vec![batch]))

@@ -362,7 +362,8 @@ pub struct RealDisk {
     pub(crate) absolute: Arc<PathBuf>,
     /// See [`Disk::cap_free_bytes`].
     free_bytes_max: Arc<AtomicU64>,
-    /// The directory, while a log is open in it. It is synced if the process has no descriptor left.
+    /// The directory, while a log is open in it. It is synced if the process has no descriptor
+    /// left.
     open_dir: Arc<Mutex<Weak<File>>>,
 }
 

@@ -13,7 +13,8 @@ use crate::format::{segment_name, segment_of};
 use crate::storage::disk::{Disk, WriteMode, remove_if_there};
 use crate::storage::space_wait::SpaceWait;
 
-/// Marks the segments `ids`, which must be the oldest of the log, for deletion by [`remove_marked`].
+/// Marks the segments `ids`, which must be the oldest of the log, for deletion by
+/// [`remove_marked`].
 pub(crate) fn begin<D: Disk>(disk: &D, ids: Range<u64>, wait: &SpaceWait) -> io::Result<()> {
     let marker = marker_name(ids.end);
     match wait.repeat(|| disk.rename(&segment_name(ids.start), &marker)) {

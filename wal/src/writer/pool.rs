@@ -39,7 +39,8 @@ impl Failure {
         is_full(&self.cause)
     }
 
-    /// Whether a file could not be opened or created for lack of a descriptor, which changes nothing.
+    /// Whether a file could not be opened or created for lack of a descriptor, which changes
+    /// nothing.
     pub(crate) fn lacks_descriptors(&self) -> bool {
         matches!(self.operation, "open" | "create") && lacks_descriptors(&self.cause)
     }
