@@ -13,6 +13,7 @@ use crate::errors::TransferError;
 use crate::message::Message;
 use crate::output::Output;
 use crate::progress::Progress;
+use crate::quorum;
 use crate::types::{LogId, NodeId, Role, Term, Tick};
 
 /// A leadership transfer in progress. The old leader keeps this state after stepping down, to
@@ -51,10 +52,22 @@ impl Core {
     }
 
     pub(crate) fn begin_transfer(&mut self, to: NodeId) {
-        // The target's last entries may wait for a sync in progress, and then take their own.
-        let deadline = self.now.after(self.peer_timeout_us(to).max(3 * self.store_time_us(to)));
+        // The target's last entries may wait for a sync in progress, and then take their own. But
+        // appends wait meanwhile, so a target that is much slower than a commit gets no more time.
+        let store_us = self.store_time_us(to).min(2 * self.quorum_store_time_us());
+        let deadline = self.now.after(self.peer_timeout_us(to).max(3 * store_us));
         self.transfer = Some(Transfer { to, deadline, began_in: self.hard.term, timeout_now_sent: false });
         self.maybe_send_timeout_now();
+    }
+
+    /// The time in which the fastest live followers complete a quorum with this leader.
+    fn quorum_store_time_us(&self) -> u64 {
+        let store_us = |node: NodeId| {
+            let is_alive = self.follower_at(node).is_some_and(|at| self.is_alive(&self.progress[at]));
+            (node == self.config.id || is_alive).then(|| Reverse(self.store_time_us(node)))
+        };
+
+        quorum::reached(self.log.membership(), store_us).flatten().map_or(0, |Reverse(us)| us)
     }
 
     /// Extends the deadline of a leadership transfer to at least four round trips from now. Called

@@ -192,6 +192,19 @@ fn a_transfer_waits_for_the_syncs_of_slow_disks() {
     assert!(cluster.told(leader).contains(&Output::TransferDone { to: n(others[0]), ok: true }));
 }
 
+#[test]
+fn a_transfer_to_the_only_slow_node_holds_up_appends_for_one_election_timeout() {
+    let (mut cluster, leader, others) = with_syncs(MS, MS);
+    cluster.set_sync(others[0], 2 * SECOND);
+    cluster.propose(leader).unwrap();
+    cluster.run_for(3 * SECOND);
+
+    cluster.propose(leader).unwrap();
+    cluster.input(n(leader), |core, now| core.transfer(now, n(others[0]))).unwrap().unwrap();
+    cluster.run_for(151 * MS);
+    assert!(cluster.propose(leader).is_ok());
+}
+
 /// Elects `core`, whose `followers` answer heartbeats with `reply` and get no entry. Returns when
 /// it steps down; `None` if it stays for 100 s.
 fn starve(core: &mut Core, followers: &[u64], reply: fn(&mut Core, Tick, NodeId) -> Message) -> Option<Tick> {
