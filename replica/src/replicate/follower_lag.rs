@@ -120,6 +120,10 @@ impl FollowerLags {
         for (node, entries) in seen.into_iter().filter(|(node, _)| *node != ctx.id()) {
             if let Some(entries) = entries {
                 let watched = self.followers.entry(node).or_default();
+                // A slow disk always lacks the entries of its last two syncs.
+                if entries <= added.saturating_mul(2 * ctx.core.store_time_us(node)) / SAMPLE_EVERY_US {
+                    watched.since = None;
+                }
                 watched.sample(now, entries);
                 watched.maybe_forget_checkpoints(now, added);
             }
