@@ -93,6 +93,9 @@ const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// A log write that takes this long causes a warning. By default, a leader whose disk stalls this
 /// long may also give up its leadership.
 const SLOW: Duration = Duration::from_secs(1);
+/// After a write has taken this long, its report waits for no more spare segments. Each costs two
+/// syncs, and small segments need dozens.
+const MARGIN_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Minimum interval between warnings about a slow disk.
 const SLOW_WARN_EVERY: Duration = Duration::from_secs(10);
 /// Longest wait for a job before the log thread looks for maintenance work.
@@ -301,7 +304,8 @@ impl LogThread {
 
         // Preallocate segment space before reporting to the protocol thread. The report
         // lets the leader send more entries, so the space for them must already exist.
-        while self.wal.lacks_margin() {
+        // That matters only on a disk that may fill up, and can take minutes on a slow one.
+        while self.wal.lacks_margin() && (self.is_low || began.elapsed() < MARGIN_WAIT_MAX) {
             self.prepare()?;
         }
         let report = DiskReport { sequence: self.done, room: self.room(), waits: ran.disk_full, saved: ran.saved };
