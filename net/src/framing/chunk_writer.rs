@@ -92,17 +92,20 @@ pub(crate) async fn write_all(
     Ok(())
 }
 
-/// Resolves once `connection` has sent no stream data for the time `stall`.
+/// Resolves once `connection` has sent no stream data for the time `stall`, or after `max`, because
+/// the data may be that of other streams.
 ///
 /// The receiver grants credit in steps of up to a megabyte. So on a slow path a write can wait for
 /// minutes, while earlier data is still being delivered.
-pub(crate) async fn stalled(connection: &quinn::Connection, stall: Duration) {
-    loop {
+pub(crate) async fn stalled(connection: &quinn::Connection, stall: Duration, max: Duration) {
+    let mut waited = Duration::ZERO;
+    while waited < max {
         let frames_before = connection.stats().frame_tx.stream;
         tokio::time::sleep(stall).await;
         if connection.stats().frame_tx.stream == frames_before {
             return;
         }
+        waited += stall;
     }
 }
 

@@ -1,5 +1,6 @@
 //! Downloads a snapshot from any node, and resumes at another one if that node fails.
 
+use std::future::pending;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::client::Inner;
-use crate::client::connection::link::TransportChoice;
+use crate::client::connection::link::{Link, TransportChoice};
 use crate::framing::error::ExchangeError;
 use crate::lock::lock;
 use crate::task;
@@ -183,11 +184,12 @@ impl Download {
                 None => self.resume(deadline).await?,
             };
 
-            let silent = incoming.link.error(ExchangeError::DownloadStalled);
             let link = incoming.link.clone();
-            let block =
-                self.inner.pool.unless_node_is_stale(&link, self.node.as_deref(), incoming.next(SILENCE_TIMEOUT));
-            let block = block.await.unwrap_or(Err(silent));
+            let block = tokio::select! {
+                biased;
+                block = incoming.next(SILENCE_TIMEOUT) => block,
+                () = self.node_is_gone(&link) => Err(link.error(ExchangeError::StaleNode)),
+            };
 
             let lost = match block {
                 Ok((BlockHead::Chunk { .. }, bytes)) => {
@@ -217,6 +219,21 @@ impl Download {
             }
             if Instant::now() >= deadline {
                 return Err(unavailable(lost));
+            }
+        }
+    }
+
+    /// Resolves when the node of `link` has missed a change of leader, and has stopped sending. On
+    /// a slow path, its news of the leader may only be queued behind the snapshot.
+    async fn node_is_gone(&self, link: &Link) {
+        let received = || link.quic().map_or(0, |connection| connection.stats().frame_rx.stream);
+        loop {
+            let _stale = self.inner.pool.unless_node_is_stale(link, self.node.as_deref(), pending::<()>()).await;
+
+            let received_before = received();
+            tokio::time::sleep(STALE_SILENCE + link.slack()).await;
+            if received() == received_before {
+                return;
             }
         }
     }
@@ -430,3 +447,5 @@ const CHUNKS_AHEAD: usize = 1;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A download that gets no byte for this long continues at another node.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same, for a node that has missed a change of leader.
+const STALE_SILENCE: Duration = Duration::from_millis(300);

@@ -122,7 +122,7 @@ impl Upload {
                 biased;
                 early = &mut answer => return early_end(early, &link),
                 written = write => written.is_ok(),
-                () = stalled(connection, patience) => false,
+                () = stalled(connection, patience, WINDOW_TIME_MAX) => false,
             };
             if !is_written {
                 let early = tokio::time::timeout(REASON_TIMEOUT, &mut answer).await;
@@ -143,7 +143,7 @@ impl Upload {
             biased;
             answer = &mut answer => return upload_result(answer, &link),
             _ = send.stopped() => {}
-            () = stalled(connection, patience) => {}
+            () = stalled(connection, patience, WINDOW_TIME_MAX) => {}
         }
 
         let (total, _) = digest.value();
@@ -209,6 +209,8 @@ async fn next_chunk(body: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
     Ok(chunk.into())
 }
 
+/// The longest wait for the bytes in flight: the largest window at 10 kB/s.
+const WINDOW_TIME_MAX: Duration = Duration::from_secs(420);
 /// How long the first byte of a chunk waits for more. The node takes a silent upload for dead.
 const GATHER_MAX: Duration = Duration::from_millis(500);
 /// How long an upload waits for the node's error message, after a write has failed or timed out.

@@ -11,7 +11,7 @@ use tokio::task::{JoinError, JoinSet};
 use super::hello::Lane;
 use super::links::PeerLinks;
 use super::queue::Next;
-use crate::framing::chunk_writer::ChunkBuffer;
+use crate::framing::chunk_writer::{ChunkBuffer, stalled};
 
 /// Writes queued messages to `connection` until that fails, or until `successor` yields a
 /// replacement connection. Returns the replacement. Messages that are not written yet stay in the
@@ -110,7 +110,7 @@ async fn deliver(connection: &Connection, mut stream: SendStream) -> Result<(), 
     stream.finish().map_err(|_| LaneError::Undelivered)?;
     tokio::select! {
         stopped = stream.stopped() => if matches!(stopped, Ok(None)) { Ok(()) } else { Err(LaneError::Undelivered) },
-        () = stalled(connection) => Err(LaneError::Stalled),
+        () = stalled(connection, WRITE_STALL, CREDIT_WAIT_MAX) => Err(LaneError::Stalled),
     }
 }
 
@@ -124,26 +124,11 @@ async fn write_all(
         let written = tokio::select! {
             biased;
             written = stream.write_chunks(chunks) => written?,
-            () = stalled(connection) => return Err(LaneError::Stalled),
+            () = stalled(connection, WRITE_STALL, CREDIT_WAIT_MAX) => return Err(LaneError::Stalled),
         };
         chunks = &mut chunks[written.chunks..];
     }
     Ok(())
-}
-
-/// Resolves when a write that waits for flow control should be given up.
-///
-/// The peer grants flow-control credit in steps of half a megabyte, and one step takes a long time
-/// on a very slow link. So the write may wait longer while the connection is still sending earlier
-/// data.
-async fn stalled(connection: &Connection) {
-    for _ in 0..WRITE_STALLS_MAX {
-        let frames_before = connection.stats().frame_tx.stream;
-        tokio::time::sleep(WRITE_STALL).await;
-        if connection.stats().frame_tx.stream == frames_before {
-            return;
-        }
-    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -168,6 +153,6 @@ const STREAM_RESET: VarInt = VarInt::from_u32(1);
 /// A connection is replaced when a write waits and nothing is sent for this long. This works around
 /// stalls seen in quinn, which only reconnecting could resolve.
 const WRITE_STALL: Duration = Duration::from_secs(15);
-/// Number of [`WRITE_STALL`] periods for which a write may wait while earlier data is being sent.
-/// That allows for links of 5 kB/s.
-const WRITE_STALLS_MAX: u32 = 8;
+/// How long a write may wait while earlier data is being sent. The peer grants credit in steps of
+/// half a megabyte, so this allows for links of 5 kB/s.
+const CREDIT_WAIT_MAX: Duration = Duration::from_secs(120);
