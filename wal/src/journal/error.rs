@@ -39,7 +39,8 @@ pub enum JournalError {
     },
     /// The disk has no room for another segment. The journal stays usable.
     #[error(
-        "the disk of journal {path} has no room for another segment; free space there, trim items if it has any, or lower Options::segment_bytes"
+        "the disk of journal {path} has no room for another segment; free space there, trim items \
+         if it has any, or lower Options::segment_bytes"
     )]
     DiskFull {
         /// The journal's directory.
