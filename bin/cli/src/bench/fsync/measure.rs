@@ -39,6 +39,11 @@ pub(super) trait Target {
 
     /// Does housekeeping between two time slices, outside the measured time.
     fn rest(&mut self) -> CliResult;
+
+    /// The current time. An emulated disk has its own clock.
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
 }
 
 /// The measured latencies and sync rates of one file or log at one batch size.
@@ -84,9 +89,9 @@ impl Figures {
             if !target.ready()? && done > 0 {
                 break;
             }
-            let begin = Instant::now();
+            let begin = target.now();
             target.write_synced()?;
-            let took = begin.elapsed();
+            let took = target.now() - begin;
             self.latencies.record(took);
             spent += took;
             done += 1;

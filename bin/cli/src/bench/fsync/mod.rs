@@ -30,6 +30,8 @@ use crate::progress::Progress;
 use crate::scratch::Scratch;
 use crate::{Global, context, out};
 
+#[cfg(test)]
+mod emulated_disks;
 mod group_commit;
 mod log;
 mod measure;
@@ -269,7 +271,7 @@ impl Session {
             // Limit each time slice to half a segment of writes, so that a log writes only to
             // segments that were zero-filled beforehand.
             let max_batches = self.segment_bytes / 2 / batch_bytes as u64;
-            take_turns(players, self.time_for(share), max_batches, &self.stop)?;
+            take_turns(players, self.time_for(share), max_batches, &self.stop, &mut rand::rng())?;
             self.weight_left -= share;
             results.extend(measured);
         }

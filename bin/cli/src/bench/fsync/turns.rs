@@ -1,8 +1,9 @@
 //! Interleaves the measurements of several files and logs, so that variations in the disk's speed
 //! affect all of them alike.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use rand::Rng;
 use rand::seq::SliceRandom;
 
 use super::measure::{Figures, Stop, Target};
@@ -23,15 +24,21 @@ pub(super) struct Player<'a> {
 /// Measures the files and logs in `players` in rounds, for about `time`. In each round, every
 /// player gets one turn and writes at most `max_batches` batches. So the n-th sync rate of every
 /// player comes from the same round.
-pub(super) fn take_turns(mut players: Vec<Player<'_>>, time: Duration, max_batches: u64, stop: &Stop) -> CliResult {
+pub(super) fn take_turns(
+    mut players: Vec<Player<'_>>,
+    time: Duration,
+    max_batches: u64,
+    stop: &Stop,
+    rng: &mut impl Rng,
+) -> CliResult {
     let Some(turn) = time.checked_div(MIN_ROUNDS * players.len() as u32) else { return Ok(()) };
 
-    let begin = Instant::now();
+    let begin = players[0].target.now();
     let mut rounds = 0;
-    while rounds < MIN_ROUNDS || begin.elapsed() < time {
+    while rounds < MIN_ROUNDS || players[0].target.now() - begin < time {
         // Shuffle each round. In a fixed order, the disk's leftover work from one file would always
         // slow down the same next file.
-        players.shuffle(&mut rand::rng());
+        players.shuffle(rng);
         for player in &mut players {
             player.figures.slice(player.target, turn.min(TURN), max_batches, stop)?;
         }
@@ -72,7 +79,7 @@ mod tests {
         let mut all = ['a', 'b', 'c'].map(|name| (Named { name, writes: &writes }, Figures::new().expect("bounds")));
         let players = all.iter_mut().map(|(target, figures)| Player { target, figures }).collect();
 
-        take_turns(players, Duration::ZERO, 9, &Stop::default()).expect("measured");
+        take_turns(players, Duration::ZERO, 9, &Stop::default(), &mut rand::rng()).expect("measured");
 
         let mut writes = writes.take();
         writes.chunks_mut(3).for_each(<[char]>::sort_unstable);
