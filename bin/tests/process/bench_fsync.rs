@@ -94,6 +94,8 @@ fn fsync_says_everything_its_interface_names() {
         assert_eq!(rows(&report, list, "pwrite+fdatasync", "zero-fill").len(), 4, "{report}");
     }
     positive(&report["verdict"], ["synced_appends_per_second", "bulk_mb_per_second"]);
+    assert!(positive(&report["verdict"], ["p99_samples", "max_samples"]).is_sorted(), "{report}");
+    assert!(report["verdict"]["rate_fell"].is_boolean() && report["verdict"]["too_short"].is_boolean(), "{report}");
     assert!(is_empty(temp.path()), "nothing stays behind");
 }
 
@@ -123,6 +125,7 @@ fn fsync_says_plainly_that_memory_is_no_disk() {
     let warnings = report["warnings"].to_string();
     assert!(warnings.contains("tmpfs"), "{warnings}");
     assert_eq!(report["verdict"]["durability"], "implausible");
+    assert_eq!(report["verdict"]["suitability"], "unsuitable");
 }
 
 #[test]

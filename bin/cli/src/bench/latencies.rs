@@ -9,9 +9,17 @@ use crate::error::{CliResult, Failure};
 #[derive(Debug, Clone)]
 pub(super) struct Latencies(Histogram<u64>);
 
+/// The longest latency that is recorded without allocating: more than a client's default timeout.
+const PREALLOCATED_NS: u64 = 16_000_000_000;
+
 impl Latencies {
+    /// An empty histogram of about 200 kB. Create it before the clock starts.
     pub(super) fn new() -> CliResult<Latencies> {
-        Histogram::new(3).map(Latencies).map_err(Failure::internal)
+        let mut histogram = Histogram::new_with_max(PREALLOCATED_NS, 3).map_err(Failure::internal)?;
+        histogram.auto(true);
+        // Writes to all pages now, so that recording causes no page faults.
+        histogram.reset();
+        Ok(Latencies(histogram))
     }
 
     pub(super) fn sum(parts: &[Latencies]) -> CliResult<Latencies> {
@@ -37,6 +45,16 @@ impl Latencies {
 
     pub(super) fn mean_us(&self) -> f64 {
         self.0.mean() / 1000.0
+    }
+
+    /// The latency at `quantile` (0 to 1).
+    pub(super) fn quantile(&self, quantile: f64) -> Duration {
+        Duration::from_nanos(self.0.value_at_quantile(quantile))
+    }
+
+    /// The time by which the longest latency exceeds the median.
+    pub(super) fn longest_wait(&self) -> Duration {
+        self.quantile(1.0) - self.quantile(0.5)
     }
 
     /// The latency at `quantile` (0 to 1) in microseconds, at least 1.

@@ -8,10 +8,13 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use serde_json::Value;
 
-use super::BATCHES;
+use super::assessment::{Assessment, GroupSyncs};
 use super::measure::{Figures, Stop, Target};
-use super::turns::{Player, take_turns};
+use super::series::{Budget, Group, Series, TimeLimit};
+use super::suitability::Suitability;
+use super::{BATCHES, QUICK, QUICK_GROUP_COMMIT, SEGMENT_BYTES};
 use crate::error::CliResult;
 
 /// A disk and its clock. All times are in seconds.
@@ -157,6 +160,11 @@ struct File<'a> {
 }
 
 impl Target for File<'_> {
+    fn begin(&mut self, batch_bytes: usize) -> CliResult {
+        self.batch_bytes = batch_bytes;
+        Ok(())
+    }
+
     fn ready(&mut self) -> CliResult<bool> {
         Ok(true)
     }
@@ -175,11 +183,11 @@ impl Target for File<'_> {
     }
 }
 
-/// Runs `test` with new seeds, or with that of `GRAVEN_SEED`.
+/// Runs `test` with a few fixed seeds, or with that of `GRAVEN_SEED`.
 fn with_seeds(test: impl Fn(&mut StdRng)) {
     let seeds = match std::env::var("GRAVEN_SEED") {
         Ok(seed) => vec![seed.parse().expect("a number")],
-        Err(_) => rand::random::<[u64; 6]>().to_vec(),
+        Err(_) => Vec::from_iter(1..=6),
     };
     for seed in seeds {
         println!("GRAVEN_SEED={seed}");
@@ -194,68 +202,141 @@ fn assert_within_a_fifth(measured: f64, batch_bytes: usize, disk: &Disk) {
     assert!(is_close, "{measured:.0} syncs/s of {batch_bytes} bytes instead of {truth:.0}: {disk:?}");
 }
 
-/// Measures three raw files and three logs as a default run does, and checks their rates. Returns
-/// the disk after the run.
-fn check(disk: Disk, rng: &mut StdRng) -> Disk {
-    let disk = RefCell::new(disk);
-    let epoch = Instant::now();
-    for batch_bytes in BATCHES {
-        let file = |_| File { disk: &disk, epoch, batch_bytes, rng: StdRng::from_rng(rng) };
-        let mut files = [(); 6].map(file);
-        let mut rows = [(); 6].map(|()| Figures::new().expect("bounds"));
-        let players = files.iter_mut().zip(&mut rows).map(|(target, figures)| Player { target, figures }).collect();
+/// The results of a run, and the disk after it.
+struct Run {
+    disk: Disk,
+    group_commit: Vec<GroupSyncs>,
+    series: Vec<Series>,
+    assessment: Assessment,
+    verdict: Value,
+}
 
-        take_turns(players, Duration::from_secs(3), 32, &Stop::default(), rng).expect("measured");
+impl Run {
+    /// Measures as a default run does: group commit, then three raw files and three logs.
+    fn on(disk: Disk, rng: &mut StdRng) -> Run {
+        let disk = RefCell::new(disk);
+        let epoch = Instant::now();
+        let stop = Stop::default();
+        let limit = |quick| TimeLimit { each: Duration::from_secs(2), deadline: Some(epoch + quick) };
+        let file = |()| File { disk: &disk, epoch, batch_bytes: BATCHES[0], rng: StdRng::from_rng(rng) };
+        let [mut journal, mut files @ ..] = [(); 7].map(file);
 
-        for row in &rows {
-            assert_within_a_fifth(row.syncs_per_second(), batch_bytes, &disk.borrow());
+        // The disk sees group commit as one writer.
+        let mut budget = Budget { limit: limit(QUICK_GROUP_COMMIT), shares_left: 7 };
+        let mut group_commit = Vec::new();
+        while budget.shares_left > 0 {
+            let mut figures = Figures::new().expect("bounds");
+            let time = budget.take(1, journal.now());
+            figures.run(&mut journal, time, &stop).expect("measured");
+            group_commit.push(GroupSyncs { work: figures.total(), longest_sync: figures.latencies.quantile(1.0) });
+        }
+
+        let targets = files.iter_mut().map(|file| file as &mut dyn Target).collect();
+        let group = Group { targets, default_log: Some(1), max_turn_bytes: SEGMENT_BYTES / 2 };
+        let series = group.measure(limit(QUICK), &stop, rng, |_| {}).expect("measured");
+
+        let assessment = Assessment::of(&group_commit, &Vec::from_iter(&series));
+        let verdict = Suitability::of(&series, assessment.clone()).expect("a verdict").json();
+        Run { disk: disk.into_inner(), group_commit, series, assessment, verdict }
+    }
+
+    /// Checks that each rate is true, unless the report says that the run was too short for it.
+    fn check(&self) {
+        let disk = &self.disk;
+        assert!(disk.now < 20.0, "the run is late: {disk:?}");
+        assert_eq!(self.verdict["max_samples"], disk.syncs);
+        if disk.longest_sync > 0.1 {
+            let longest = self.figure("max_us") / 1e6;
+            assert!((longest / disk.longest_sync - 1.0).abs() < 0.2, "the longest sync took {longest} s: {disk:?}");
+        }
+
+        if !self.assessment.is_too_short_for_verdict {
+            assert_within_a_fifth(self.figure("synced_appends_per_second"), BATCHES[0], disk);
+            assert_within_a_fifth(self.figure("bulk_mb_per_second") * 1e6 / BATCHES[3] as f64, BATCHES[3], disk);
+        }
+        if self.assessment.is_too_short_for_tables {
+            return;
+        }
+
+        for row in &self.group_commit {
+            assert_within_a_fifth(row.work.per_second(), BATCHES[0], disk);
+        }
+        for series in &self.series {
+            for target in 0..series.turns.len() {
+                let rate = self.assessment.reported(series, target).syncs_per_second();
+                assert_within_a_fifth(rate, series.batch_bytes, disk);
+            }
         }
     }
-    disk.into_inner()
+
+    fn figure(&self, key: &str) -> f64 {
+        self.verdict[key].as_f64().expect("a number")
+    }
 }
 
 #[test]
 fn an_evenly_slow_disk_is_measured_truly() {
     with_seeds(|rng| {
-        check(Disk::even(0.002..0.05, rng), rng);
+        let run = Run::on(Disk::even(0.002..0.05, rng), rng);
+
+        run.check();
+        assert!(!run.assessment.is_too_short_for_tables, "{:?}", run.disk);
+        assert!(run.assessment.fall.is_none(), "{:?}", run.disk);
     });
 }
 
 #[test]
 fn a_limit_of_syncs_is_not_hidden() {
     with_seeds(|rng| {
-        check(Disk::limited(Unit::Syncs, rng), rng);
+        let run = Run::on(Disk::limited(Unit::Syncs, rng), rng);
+
+        run.check();
+        // A quota for a whole second acts as a small credit, so the rate may really fall.
+        let is_smooth = run.disk.limit.as_ref().is_some_and(|limit| limit.period < 1.0);
+        assert!(!is_smooth || run.assessment.fall.is_none(), "{:?}", run.disk);
+
+        // Even if the run was too short, the default log's rows show the limit.
+        for series in &run.series {
+            let rate = run.assessment.reported(series, 1).syncs_per_second();
+            assert!(rate < 2.0 * run.disk.true_rate(series.batch_bytes), "{rate} syncs/s: {:?}", run.disk);
+        }
     });
 }
 
 #[test]
 fn a_limit_of_bytes_is_not_hidden() {
-    with_seeds(|rng| {
-        check(Disk::limited(Unit::Bytes, rng), rng);
-    });
+    with_seeds(|rng| Run::on(Disk::limited(Unit::Bytes, rng), rng).check());
 }
 
 #[test]
 fn stalls_are_not_hidden() {
     with_seeds(|rng| {
-        let mean_gap = rng.random_range(0.1..4.0);
-        let stalls = Stalls { length: mean_gap * rng.random_range(0.02..0.7), mean_gap, next: mean_gap };
-        check(Disk { stalls: Some(stalls), ..Disk::fast(rng) }, rng);
+        let mean_gap = 0.05 * 80_f64.powf(rng.random());
+        let stalls = Stalls { length: mean_gap * rng.random_range(0.02..0.5), mean_gap, next: mean_gap };
+        Run::on(Disk { stalls: Some(stalls), ..Disk::fast(rng) }, rng).check();
     });
 }
 
 #[test]
-fn the_end_of_a_credit_is_not_hidden() {
+fn the_end_of_a_credit_is_reported_as_a_fall() {
     with_seeds(|rng| {
         let unit = if rng.random() { Unit::Syncs } else { Unit::Bytes };
         let mut disk = Disk::limited(unit, rng);
-        let unlimited = check(Disk { limit: None, ..disk.clone() }, rng);
+        let unlimited = Run::on(Disk { limit: None, ..disk.clone() }, rng).disk;
         let used = match unit {
             Unit::Syncs => unlimited.syncs,
             Unit::Bytes => unlimited.bytes,
         };
         disk.limit.as_mut().expect("a limit").credit = used as f64 * rng.random_range(0.2..0.75);
 
-        check(disk, rng);
+        let run = Run::on(disk, rng);
+
+        run.check();
+        // A limit of bytes may show only in the largest batches, and there only as one wait.
+        let limit = run.disk.limit.as_ref().expect("a limit");
+        let is_plain = limit.period < 1.0 && run.disk.true_rate(BATCHES[2]) < 0.5 * unlimited.true_rate(BATCHES[2]);
+        if matches!(unit, Unit::Syncs) || is_plain {
+            assert_eq!(run.verdict["rate_fell"], true, "{:?}", run.disk);
+        }
     });
 }

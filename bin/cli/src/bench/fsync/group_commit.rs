@@ -8,40 +8,48 @@ use std::time::{Duration, Instant};
 use graven_wal::{Journal, JournalError, Options};
 use serde_json::{Value, json};
 
-use super::measure::Stop;
+use super::assessment::GroupSyncs;
+use super::measure::{Stop, Work};
+use super::series::{Budget, TimeLimit};
 use super::show::rounded;
 use crate::bench::latencies::Latencies;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::table;
 
-pub(super) const WRITERS: [u32; 7] = [1, 2, 4, 8, 16, 32, 64];
+const WRITERS: [u32; 7] = [1, 2, 4, 8, 16, 32, 64];
 const ITEM: [u8; 256] = [0xa5; 256];
 
 /// The result for one number of writers.
 pub(super) struct GroupCommit {
     writers: u32,
-    appends_per_second: f64,
-    appends_per_sync: f64,
+    work: Work,
     latencies: Latencies,
 }
 
-/// Measures each number of [`WRITERS`] for `time`, in a new journal in `dir`.
-pub(super) fn measure(dir: &Path, segment_bytes: u64, time: Duration, stop: &Stop) -> CliResult<Vec<GroupCommit>> {
+/// Measures each number of [`WRITERS`] in a new journal in `dir`.
+pub(super) fn measure(dir: &Path, segment_bytes: u64, limit: TimeLimit, stop: &Stop) -> CliResult<Vec<GroupCommit>> {
     let journal = Journal::open(dir, Options { segment_bytes, ..Options::default() }).map_err(failure)?;
-    let load = Load { journal, items_per_trim: segment_bytes / 2 / ITEM.len() as u64, time, stop };
-    WRITERS.into_iter().map(|writers| load.run(writers)).collect()
+    // Not timed, because the first sync also completes the creation of the journal.
+    journal.append(ITEM).map_err(failure)?;
+    let load = Load { journal, items_per_trim: segment_bytes / 2 / ITEM.len() as u64, stop };
+
+    let mut budget = Budget { limit, shares_left: WRITERS.len() as u32 };
+    let mut rows = Vec::new();
+    for writers in WRITERS {
+        rows.push(load.run(writers, budget.take(1, Instant::now()))?);
+    }
+    Ok(rows)
 }
 
 struct Load<'a> {
     journal: Journal,
     /// The journal is trimmed after this many items, so that it stays within a few segments.
     items_per_trim: u64,
-    time: Duration,
     stop: &'a Stop,
 }
 
 impl Load<'_> {
-    fn run(&self, writers: u32) -> CliResult<GroupCommit> {
+    fn run(&self, writers: u32, time: Duration) -> CliResult<GroupCommit> {
         let mut of_each = (0..writers).map(|_| Latencies::new()).collect::<CliResult<Vec<_>>>()?;
         let syncs_before = self.journal.stats().syncs;
         let began = OnceLock::new();
@@ -49,7 +57,8 @@ impl Load<'_> {
         std::thread::scope(|scope| {
             let mut threads = Vec::new();
             for latencies in &mut of_each {
-                threads.push(std::thread::Builder::new().spawn_scoped(scope, || self.write(*began.wait(), latencies)));
+                let write = || self.write(*began.wait() + time, latencies);
+                threads.push(std::thread::Builder::new().spawn_scoped(scope, write));
             }
             began.get_or_init(Instant::now);
 
@@ -58,24 +67,14 @@ impl Load<'_> {
                 thread.join().map_err(|_| Failure::internal("the thread of a writer panicked"))?
             })
         })?;
-        let seconds = began.wait().elapsed().as_secs_f64();
+        let time = began.wait().elapsed();
         let syncs = self.journal.stats().syncs - syncs_before;
 
-        let mut latencies = Latencies::new()?;
-        for of_one in &of_each {
-            latencies.add(of_one);
-        }
-        let appends = latencies.count() as f64;
-        Ok(GroupCommit {
-            writers,
-            appends_per_second: appends / seconds,
-            appends_per_sync: appends / syncs as f64,
-            latencies,
-        })
+        Ok(GroupCommit { writers, work: Work { syncs, time }, latencies: Latencies::sum(&of_each)? })
     }
 
-    /// Appends until the time is over, and at least once.
-    fn write(&self, began: Instant, latencies: &mut Latencies) -> CliResult {
+    /// Appends until `end`, and at least once.
+    fn write(&self, end: Instant, latencies: &mut Latencies) -> CliResult {
         loop {
             self.stop.check()?;
             let called = Instant::now();
@@ -85,7 +84,7 @@ impl Load<'_> {
             if number.is_multiple_of(self.items_per_trim) {
                 self.journal.trim_before(number).map_err(failure)?;
             }
-            if began.elapsed() >= self.time {
+            if Instant::now() >= end {
                 return Ok(());
             }
         }
@@ -93,12 +92,30 @@ impl Load<'_> {
 }
 
 impl GroupCommit {
+    fn appends_per_second(&self) -> f64 {
+        self.latencies.count() as f64 / self.work.time.as_secs_f64()
+    }
+
+    fn appends_per_sync(&self) -> f64 {
+        self.latencies.count() as f64 / self.work.syncs as f64
+    }
+
+    pub(super) fn syncs(&self) -> GroupSyncs {
+        let longest_append = self.latencies.quantile(1.0);
+        // With several writers, an append may wait for the running sync and then for its own.
+        let longest_sync = match self.writers {
+            1 => longest_append,
+            _ => self.latencies.longest_wait().max(longest_append / 2),
+        };
+        GroupSyncs { work: self.work, longest_sync }
+    }
+
     pub(super) fn json(&self) -> Value {
         let mut row = json!({
             "writers": self.writers,
             "item_bytes": ITEM.len(),
-            "appends_per_second": rounded(self.appends_per_second, 10.0),
-            "appends_per_sync": rounded(self.appends_per_sync, 100.0),
+            "appends_per_second": rounded(self.appends_per_second(), 10.0),
+            "appends_per_sync": rounded(self.appends_per_sync(), 100.0),
         });
         self.latencies.add_to(&mut row);
         row
@@ -107,10 +124,10 @@ impl GroupCommit {
     fn cells(&self) -> Vec<String> {
         vec![
             self.writers.to_string(),
-            format!("{:.0}", self.appends_per_second),
+            format!("{:.0}", self.appends_per_second()),
             self.latencies.quantile_us(0.5).to_string(),
             self.latencies.quantile_us(0.99).to_string(),
-            format!("{:.1}", self.appends_per_sync),
+            format!("{:.1}", self.appends_per_sync()),
         ]
     }
 }

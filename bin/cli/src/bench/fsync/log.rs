@@ -15,6 +15,9 @@ pub(super) struct LogTarget {
     wal: Wal<RealDisk>,
     body: Body,
     body_crc: u32,
+    segment_bytes: u64,
+    /// The bytes that were appended since old segments were last released.
+    unreleased_bytes: u64,
     stop: Stop,
 }
 
@@ -44,7 +47,7 @@ impl LogTarget {
         }
         let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| failure(&error))?;
         let stop = stop.clone();
-        let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, stop };
+        let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, segment_bytes, unreleased_bytes: 0, stop };
 
         // A log's first segment is not zero-filled like later segments. Fill it now, with a single
         // sync, so that the measurement starts in a zero-filled segment.
@@ -59,7 +62,21 @@ impl LogTarget {
         Ok(Some(log))
     }
 
-    pub(super) fn begin(&mut self, batch_bytes: usize) -> CliResult {
+    fn append(&mut self) -> CliResult {
+        let frame = records_after(&self.wal.tail(), 1, self.body.clone(), self.body_crc);
+        self.unreleased_bytes += self.body.len() as u64;
+        self.wal.append(&[frame]).map_err(append_failure)
+    }
+
+    /// Deletes or recycles all segments but the active one.
+    fn release(&mut self) -> CliResult {
+        self.unreleased_bytes = 0;
+        self.wal.release_before(self.wal.last_index()).map(drop).map_err(append_failure)
+    }
+}
+
+impl Target for LogTarget {
+    fn begin(&mut self, batch_bytes: usize) -> CliResult {
         let payload = vec![0xa5; batch_bytes.saturating_sub(GROUP_HEADER_BYTES + RECORD_HEADER_BYTES)];
         let mut builder = GroupBuilder::new();
         builder.push(&[], &payload).map_err(|error| failure(&error))?;
@@ -71,25 +88,22 @@ impl LogTarget {
         Ok(())
     }
 
-    fn append(&mut self) -> CliResult {
-        let frame = records_after(&self.wal.tail(), 1, self.body.clone(), self.body_crc);
-        self.wal.append(&[frame]).map_err(append_failure)
-    }
-}
-
-impl Target for LogTarget {
     fn ready(&mut self) -> CliResult<bool> {
         Ok(true)
     }
 
     fn write_synced(&mut self) -> CliResult {
+        // A log that gets no rest recycles its segments between two writes, as a busy node does.
+        if self.unreleased_bytes >= self.segment_bytes {
+            self.release()?;
+        }
         self.append()?;
         self.wal.sync_data().map_err(append_failure)
     }
 
     /// Deletes or recycles old segments and zero-fills the spare segments, as an idle node does.
     fn rest(&mut self) -> CliResult {
-        self.wal.release_before(self.wal.last_index()).map_err(append_failure)?;
+        self.release()?;
         while self.wal.prepare(STEP_BYTES).map_err(append_failure)? == PrepareState::More {
             self.stop.check()?;
         }

@@ -1,5 +1,6 @@
 //! Measures the latency and the rate of synced writes in short time slices.
 
+use std::iter::Sum;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use crate::bench::latencies::Latencies;
 use crate::bench::median;
 use crate::error::{CliResult, ErrorCode, Failure};
 
-/// A flag that SIGINT or SIGTERM sets to end the measurement early.
+/// A flag that a signal sets to end the measurement early.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Stop(Arc<AtomicBool>);
 
@@ -30,14 +31,18 @@ pub(super) fn interrupted() -> Failure {
     Failure::new(ErrorCode::Unavailable, "interrupted; the files of the measurement were removed")
 }
 
+/// A file or log that is measured.
 pub(super) trait Target {
+    /// Sets the size of the next batches.
+    fn begin(&mut self, batch_bytes: usize) -> CliResult;
+
     /// Prepares for the next write, outside the measured time. Returns `false` if the file was full
     /// and has been rewound, which ends the current time slice.
     fn ready(&mut self) -> CliResult<bool>;
 
     fn write_synced(&mut self) -> CliResult;
 
-    /// Does housekeeping between two time slices, outside the measured time.
+    /// Does housekeeping between two turns, outside the measured time.
     fn rest(&mut self) -> CliResult;
 
     /// The current time. An emulated disk has its own clock.
@@ -46,31 +51,88 @@ pub(super) trait Target {
     }
 }
 
+/// A number of synced writes, and the time that they took.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Work {
+    pub(super) syncs: u64,
+    pub(super) time: Duration,
+}
+
+impl Work {
+    pub(super) fn per_second(self) -> f64 {
+        self.syncs as f64 / self.time.as_secs_f64().max(1e-9)
+    }
+}
+
+impl Sum for Work {
+    fn sum<I: Iterator<Item = Work>>(parts: I) -> Work {
+        parts.fold(Work::default(), |sum, part| Work { syncs: sum.syncs + part.syncs, time: sum.time + part.time })
+    }
+}
+
+/// The number of slices into which a measurement without pauses is divided.
+const SLICES: u32 = 20;
+
 /// The measured latencies and sync rates of one file or log at one batch size.
+#[derive(Clone)]
 pub(super) struct Figures {
     pub(super) latencies: Latencies,
-    /// Syncs per second, one value for each measured time slice.
-    pub(super) rates: Vec<f64>,
+    slices: Vec<Work>,
+    /// The sum of the squares of all latencies in seconds.
+    sum_of_squares: f64,
 }
 
 impl Figures {
     pub(super) fn new() -> CliResult<Figures> {
-        Ok(Figures { latencies: Latencies::new()?, rates: Vec::new() })
+        Ok(Figures { latencies: Latencies::new()?, slices: Vec::new(), sum_of_squares: 0.0 })
     }
 
     pub(super) fn add(&mut self, other: &Figures) {
         self.latencies.add(&other.latencies);
-        self.rates.extend(&other.rates);
+        self.slices.extend(&other.slices);
+        self.sum_of_squares += other.sum_of_squares;
     }
 
-    /// The median of the sync rates of all time slices.
+    pub(super) fn total(&self) -> Work {
+        self.slices.iter().copied().sum()
+    }
+
+    /// All syncs divided by all their time, including every wait.
     pub(super) fn syncs_per_second(&self) -> f64 {
-        median(self.rates.clone())
+        self.total().per_second()
+    }
+
+    /// The syncs per second of each slice. Their median can compare methods, but it is not the
+    /// disk's rate: a long wait lowers only one of them.
+    pub(super) fn slice_rates(&self) -> Vec<f64> {
+        self.slices.iter().map(|slice| slice.per_second()).collect()
     }
 
     /// How much the sync rate varies between time slices, as a fraction of its median.
     pub(super) fn spread(&self) -> f64 {
-        Quartiles::of(self.rates.clone()).spread()
+        Quartiles::of(self.slice_rates()).spread()
+    }
+
+    /// The standard error of the mean latency, and so of the rate, as a fraction of that mean.
+    pub(super) fn relative_standard_error(&self) -> f64 {
+        let Work { syncs, time } = self.total();
+        (self.sum_of_squares / time.as_secs_f64().powi(2) - 1.0 / syncs as f64).max(0.0).sqrt()
+    }
+
+    /// The work of the earlier and of the later half of the slices.
+    pub(super) fn halves(&self) -> [Work; 2] {
+        let (first, second) = self.slices.split_at(self.slices.len() / 2);
+        [first, second].map(|half| half.iter().copied().sum())
+    }
+
+    /// Writes without a pause until the writes have taken `time`, but at least once.
+    pub(super) fn run(&mut self, target: &mut dyn Target, time: Duration, stop: &Stop) -> CliResult {
+        loop {
+            self.slice(target, time / SLICES, u64::MAX, stop)?;
+            if self.total().time >= time {
+                return Ok(());
+            }
+        }
     }
 
     /// Measures one time slice: writes until the writes have taken `time`, or `max_batches` are
@@ -93,11 +155,12 @@ impl Figures {
             target.write_synced()?;
             let took = target.now() - begin;
             self.latencies.record(took);
+            self.sum_of_squares += took.as_secs_f64().powi(2);
             spent += took;
             done += 1;
         }
-        self.rates.push(done as f64 / spent.as_secs_f64().max(1e-9));
-        target.rest()
+        self.slices.push(Work { syncs: done, time: spent });
+        Ok(())
     }
 }
 
@@ -135,6 +198,10 @@ mod tests {
     }
 
     impl Target for Counting {
+        fn begin(&mut self, _batch_bytes: usize) -> CliResult {
+            Ok(())
+        }
+
         fn ready(&mut self) -> CliResult<bool> {
             Ok(!self.done.is_multiple_of(self.room))
         }
@@ -176,12 +243,11 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_is_the_median() {
+    fn the_rate_includes_a_wait_in_a_single_slice() {
         let mut figures = Figures::new().expect("bounds");
         assert_eq!(figures.syncs_per_second(), 0.0);
-        figures.rates = vec![9.0, 1.0, 5.0];
-        assert_eq!(figures.syncs_per_second(), 5.0);
-        figures.rates.push(7.0);
-        assert_eq!(figures.syncs_per_second(), 6.0);
+
+        figures.slices = [10, 10, 980].map(|ms| Work { syncs: 20, time: Duration::from_millis(ms) }).to_vec();
+        assert_eq!(figures.syncs_per_second(), 60.0);
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! All files are in a new directory under `--dir`, which is removed afterwards unless the process
 //! is killed. The logs and raw files of all values of `wal.sync` take turns in short time slices,
-//! so that other load on the machine affects all alike. The reported rates are medians over the
-//! slices.
+//! so that other load on the machine affects all alike. Then the default log writes alone. Every
+//! reported rate is work divided by time; medians only compare the methods.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -14,15 +14,17 @@ use clap::Args;
 use graven_net::task;
 use graven_wal::{Disk, RealDisk, SyncMethod};
 
+use self::assessment::{Assessment, is_steady};
 use self::group_commit::GroupCommit;
 use self::log::LogTarget;
-use self::measure::{Figures, Stop, interrupted};
+use self::measure::{Figures, Stop, Target, interrupted};
 use self::place::Place;
 pub(super) use self::place::busy;
 use self::raw::{Method, Prepared, RawFile};
+use self::series::{Group, Series, TimeLimit};
 use self::show::{Pair, Report, Row};
-use self::turns::{Player, take_turns};
-use self::verdict::TOO_GOOD;
+use self::suitability::Suitability;
+use self::verdict::{Sample, TOO_GOOD, Verdict};
 use crate::context::Signals;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::human_size;
@@ -30,6 +32,7 @@ use crate::progress::Progress;
 use crate::scratch::Scratch;
 use crate::{Global, context, out};
 
+mod assessment;
 #[cfg(test)]
 mod emulated_disks;
 mod group_commit;
@@ -37,14 +40,16 @@ mod log;
 mod measure;
 mod place;
 mod raw;
+mod series;
 mod show;
+mod suitability;
 mod turns;
 mod verdict;
 
 /// Measure the syncs of this disk, raw and through graven's log
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, and group commit with 1 to 64 writers, in less than 20 s.\nThe output ends with a verdict: synced appends a second, the wal.sync to choose, and whether the syncs seem real.\nThe methods take turns, and a change is advised only if its gain exceeds both 15 % and the spread between rounds.\nThe files are new, take up to 1.4 GiB by default, and are removed afterwards."
+    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, and group commit with 1 to 64 writers, in less than 20 s unless syncs take over 50 ms.\nThe output ends with a verdict: whether the disk suits a node, its synced appends a second, its slowest syncs, whether its rate fell, the wal.sync to choose, and whether the syncs seem real.\nEach rate is work divided by time. If one may be off by more than a fifth, the output says that the run was too short.\nThe methods take turns, and a change is advised only if its gain exceeds both 15 % and the spread between rounds.\nThe files are new, take up to 1.4 GiB by default, and are removed afterwards."
 )]
 pub(super) struct Fsync {
     /// A directory on the disk to measure
@@ -63,7 +68,8 @@ pub(super) struct Fsync {
     /// The total size of the raw files that are measured together
     #[arg(long, value_name = "BYTES", default_value = "256M", value_parser = graven_node::config::parse_size)]
     size: u64,
-    /// Seconds for each method and batch size; without --full limited to 20 s in total
+    /// Seconds for each method and batch size; without --full or --writers, limited to 20 s in
+    /// total
     #[arg(long, value_name = "T", default_value_t = 2.0, value_parser = super::parse_seconds)]
     seconds: f64,
 }
@@ -76,15 +82,24 @@ const MIN_SIZE_BYTES: u64 = 4 << 20;
 /// Segment size of the measured log, which equals a node's default. A small `--size` reduces the
 /// segment size.
 const SEGMENT_BYTES: u64 = 64 << 20;
+/// The ratio of `--size` to the segment size.
+const SIZE_PER_SEGMENT: u64 = 4;
 /// Number of segments for which each measured log needs disk space: the active segment, the
 /// segments written in one time slice, and the preallocated spare segments.
 const LOG_SEGMENTS: u64 = 6;
-/// Duration of a run without `--full`, including the preparation and removal of files.
-const QUICK: Duration = Duration::from_secs(16);
+/// Duration of a run without `--full`, including the preparation of files. The rest of the
+/// promised 20 s is for a sync that is late, and for removing the files.
+const QUICK: Duration = Duration::from_secs(17);
 /// The part of [`QUICK`] that measures group commit.
 const QUICK_GROUP_COMMIT: Duration = Duration::from_millis(2100);
-/// Length of a time slice with `--writers`.
-const SLICE: Duration = Duration::from_millis(100);
+/// Without `--full`, segments shrink to what the disk writes and syncs in this time. Preparing all
+/// files takes up to 25 times as long.
+const PROBE: Duration = Duration::from_millis(250);
+/// The default log's segments stay this many times larger. The verdict rests on that log, and each
+/// new segment costs it a sync.
+const DEFAULT_SEGMENT_FACTOR: u64 = 4;
+const TOO_SHORT: &str = "the run was too short for a disk this uneven: rates in the tables may be off by more than a fifth; \
+                         --full or --writers with more --seconds measures for longer";
 
 impl Fsync {
     pub(super) fn run(&self, global: &Global) -> CliResult {
@@ -129,18 +144,17 @@ struct Session {
     full: bool,
     writers: Option<u32>,
     size: u64,
-    segment_bytes: u64,
+    /// The segment size of the log with the default method. The other logs' follows from `size`.
+    default_segment_bytes: u64,
     each: Duration,
-    deadline: Instant,
+    began: Instant,
     warnings: Vec<String>,
     stop: Stop,
     /// The cases (sync method and initial file state) to measure, in groups. Groups run in
     /// sequence; the cases of a group are interleaved.
     plan: Vec<Vec<Case>>,
     progress: Progress,
-    /// The total amount of work, in the units of [`Case::weight`]. Scales the progress bar.
-    weight: u32,
-    weight_left: u32,
+    steps_done: u64,
 }
 
 impl Session {
@@ -180,11 +194,15 @@ impl Session {
             ));
         }
 
-        let mut plan = vec![Vec::from_iter(Case::all().filter(|case| case.log_sync().is_some()))];
+        // The logs come last, so that the verdict sees the disk after the longest load.
+        let (of_logs, others): (Vec<Case>, Vec<Case>) = Case::all().partition(|case| case.log_sync().is_some());
+        let mut plan = Vec::new();
         if bench.full {
-            plan.extend(Case::all().filter(|case| case.log_sync().is_none()).map(|case| vec![case]));
+            plan.extend(others.into_iter().map(|case| vec![case]));
         }
-        let weight = plan.iter().flatten().map(|case| case.weight()).sum::<u32>() * BATCHES.len() as u32;
+        plan.push(of_logs);
+        // Each group has a step for each batch size, and so has the default log alone.
+        let steps = (plan.len() + 1) * BATCHES.len();
 
         Ok(Session {
             dir,
@@ -192,15 +210,14 @@ impl Session {
             full: bench.full,
             writers: bench.writers,
             size,
-            segment_bytes: segment_bytes(size),
+            default_segment_bytes: segment_bytes(size),
             each: Duration::from_secs_f64(bench.seconds),
-            deadline: Instant::now() + (QUICK - QUICK_GROUP_COMMIT),
+            began: Instant::now(),
             warnings,
             stop,
             plan,
-            progress: Progress::new(global, u64::from(weight), "{bar:30} {pos}/{len} {msg}"),
-            weight,
-            weight_left: weight,
+            progress: Progress::new(global, steps as u64, "{bar:30} {pos}/{len} {msg}"),
+            steps_done: 0,
         })
     }
 
@@ -213,69 +230,95 @@ impl Session {
                 raw,
                 wal: Vec::new(),
                 group_commit: Vec::new(),
+                verdict: None,
             });
         }
 
-        let mut results = Vec::new();
+        self.progress.show(0, "group commit");
+        let limit = self.time_limit(QUICK_GROUP_COMMIT);
+        let group_commit =
+            group_commit::measure(&self.subdirectory("journal")?, segment_bytes(self.size), limit, &self.stop)?;
+        if !self.full {
+            self.fit_size_to_speed()?;
+        }
+
+        let mut groups = Vec::new();
         for cases in std::mem::take(&mut self.plan) {
-            results.extend(self.compare(&cases)?);
             self.clear()?;
+            groups.push(self.compare(&cases)?);
         }
-        results.sort_by_key(|result| (result.raw.method, result.raw.prepared));
-
-        let mut raw = Vec::new();
-        let mut wal = Vec::new();
-        for result in results {
-            wal.extend(result.log.map(|log| Pair { log, raw_row: raw.len() }));
-            raw.push(result.raw);
-        }
-        self.warn_too_fast(&raw);
-
-        let group_commit = self.group_commit()?;
-        Ok(Report { place: self.place, warnings: self.warnings, raw, wal, group_commit })
+        Ok(self.report(&groups, group_commit))
     }
 
-    fn group_commit(&self) -> CliResult<Vec<GroupCommit>> {
-        self.progress.show(u64::from(self.weight), format_args!("group commit"));
-        let quick = QUICK_GROUP_COMMIT / group_commit::WRITERS.len() as u32;
-        let time = if self.full { self.each } else { self.each.min(quick) };
-        group_commit::measure(&self.subdirectory("journal")?, self.segment_bytes, time, &self.stop)
+    /// `--seconds` for each measurement. Without `--full`, all must end `quick` after the start.
+    fn time_limit(&self, quick: Duration) -> TimeLimit {
+        TimeLimit { each: self.each, deadline: (!self.full).then(|| self.began + quick) }
+    }
+
+    /// Shrinks the files if the disk is too slow to prepare them in time.
+    fn fit_size_to_speed(&mut self) -> CliResult {
+        let wished = segment_bytes(self.size);
+        if wished == MIN_SIZE_BYTES {
+            return Ok(());
+        }
+        let dir = self.subdirectory("probe")?;
+        let Some(mut file) = RawFile::make(dir, Method::Fdatasync, Prepared::Nothing, wished, &self.stop)? else {
+            return Ok(());
+        };
+
+        let mut figures = Figures::new()?;
+        file.begin(LARGEST_BATCH)?;
+        figures.slice(&mut file, PROBE, wished / LARGEST_BATCH as u64, &self.stop)?;
+        let affordable = (figures.syncs_per_second() * PROBE.as_secs_f64()) as u64 * LARGEST_BATCH as u64;
+
+        if affordable < wished {
+            self.size = (affordable * SIZE_PER_SEGMENT).max(MIN_SIZE_BYTES);
+            self.default_segment_bytes = wished.min(DEFAULT_SEGMENT_FACTOR * segment_bytes(self.size));
+            self.warnings.push(format!(
+                "to end in time, the raw files have only {} and the segments {} to {}, which slows the logs' large batches; --full keeps --size",
+                human_size(self.size),
+                human_size(segment_bytes(self.size)),
+                human_size(self.default_segment_bytes),
+            ));
+        }
+        Ok(())
     }
 
     /// Measures `cases` at each batch size, interleaved in short time slices.
-    fn compare(&mut self, cases: &[Case]) -> CliResult<Vec<Measured>> {
+    fn compare(&mut self, cases: &[Case]) -> CliResult<Compared> {
+        let what = match cases {
+            [case] => format!("{} on {}", case.method.name(), case.prepared.name()),
+            _ => "the methods of wal.sync".to_owned(),
+        };
+        self.progress.show(self.steps_done, format_args!("{what}: preparing"));
         let file_bytes = (self.size / cases.len() as u64).next_multiple_of(LARGEST_BATCH as u64);
         let mut subjects = Vec::new();
         for case in cases {
-            self.show(&[*case], "preparing");
             subjects.extend(self.prepare(*case, file_bytes)?);
         }
 
-        let share = cases.iter().map(|case| case.weight()).sum();
-        let mut results = Vec::new();
-        for batch_bytes in BATCHES {
-            self.show(cases, &human_size(batch_bytes as u64));
-            let mut measured =
-                subjects.iter_mut().map(|subject| self.begin(subject, batch_bytes)).collect::<CliResult<Vec<_>>>()?;
-
-            let mut players = Vec::new();
-            for (subject, rows) in subjects.iter_mut().zip(&mut measured) {
-                players.push(Player { target: &mut subject.raw, figures: &mut rows.raw.figures });
-                if let Some(log) = &mut subject.log
-                    && let Some(row) = &mut rows.log
-                {
-                    players.push(Player { target: log, figures: &mut row.figures });
-                }
+        // Limit each turn to half a segment of writes, so that a log writes only to segments that
+        // were zero-filled beforehand.
+        let mut group = Group { targets: Vec::new(), default_log: None, max_turn_bytes: segment_bytes(self.size) / 2 };
+        let mut members = Vec::new();
+        for Subject { case, raw, log } in &mut subjects {
+            let mut member = Member { case: *case, raw: group.targets.len(), log: None };
+            group.targets.push(raw);
+            if let Some(log) = log {
+                member.log = Some(group.targets.len());
+                group.targets.push(log);
             }
-
-            // Limit each time slice to half a segment of writes, so that a log writes only to
-            // segments that were zero-filled beforehand.
-            let max_batches = self.segment_bytes / 2 / batch_bytes as u64;
-            take_turns(players, self.time_for(share), max_batches, &self.stop, &mut rand::rng())?;
-            self.weight_left -= share;
-            results.extend(measured);
+            if case.method == Method::OF_LOG[0] {
+                group.default_log = member.log;
+            }
+            members.push(member);
         }
-        Ok(results)
+
+        let series = group.measure(self.time_limit(QUICK), &self.stop, &mut rand::rng(), |batch_bytes| {
+            self.progress.show(self.steps_done, format_args!("{what}: {}", human_size(batch_bytes as u64)));
+            self.steps_done += 1;
+        })?;
+        Ok(Compared { members, series })
     }
 
     /// Creates what is measured for `case`: a plain file, and also a log if graven's log supports
@@ -288,38 +331,61 @@ impl Session {
             self.warn(format!("{name} is not supported by this file system ({})", self.place.filesystem));
             return Ok(None);
         };
+        for batch_bytes in BATCHES {
+            let written_bytes = raw.written_bytes(batch_bytes);
+            if written_bytes != batch_bytes {
+                let rounded = format!("a batch of {batch_bytes} bytes is rounded up to {written_bytes}");
+                self.warn(format!("{name} writes whole blocks here: {rounded}"));
+            }
+        }
 
         let Some(sync) = case.log_sync() else { return Ok(Some(Subject { case, raw, log: None })) };
         let dir = self.subdirectory(&format!("log-{name}"))?;
-        let log = LogTarget::make(&dir, sync, self.segment_bytes, &self.stop)?;
+        let is_default = case.method == Method::OF_LOG[0];
+        let segment_bytes = if is_default { self.default_segment_bytes } else { segment_bytes(self.size) };
+        let log = LogTarget::make(&dir, sync, segment_bytes, &self.stop)?;
         Ok(Some(Subject { case, raw, log }))
     }
 
-    /// Sets the batch size of the raw file and the log in `subject`. Returns an empty result row
-    /// for each.
-    fn begin(&mut self, subject: &mut Subject, batch_bytes: usize) -> CliResult<Measured> {
-        let Case { method, prepared } = subject.case;
-        subject.raw.begin(batch_bytes)?;
-        if let Some(log) = &mut subject.log {
-            log.begin(batch_bytes)?;
+    /// Judges the results, and arranges them in rows by method, initial file state and batch size.
+    fn report(mut self, groups: &[Compared], group_commit: Vec<GroupCommit>) -> Report {
+        let group_syncs: Vec<_> = group_commit.iter().map(GroupCommit::syncs).collect();
+        let all_series: Vec<_> = groups.iter().flat_map(|group| &group.series).collect();
+        let assessment = Assessment::of(&group_syncs, &all_series);
+        if assessment.is_too_short_for_tables {
+            self.warn(TOO_SHORT.to_owned());
         }
 
-        let written_bytes = subject.raw.written_bytes();
-        if written_bytes != batch_bytes {
-            let rounded = format!("a batch of {batch_bytes} bytes is rounded up to {written_bytes}");
-            self.warn(format!("{} writes whole blocks here: {rounded}", method.name()));
+        let mut members = Vec::new();
+        for group in groups {
+            members.extend(group.members.iter().map(|member| (member, &group.series)));
         }
+        members.sort_by_key(|(member, _)| (member.case.method, member.case.prepared));
 
-        let row = || Figures::new().map(|figures| Row { method, prepared, batch_bytes, figures });
-        Ok(Measured { raw: row()?, log: subject.log.is_some().then(row).transpose()? })
-    }
+        let mut raw = Vec::new();
+        let mut wal = Vec::new();
+        let mut raw_samples = Vec::new();
+        let mut log_samples = Vec::new();
+        for (member, all_sizes) in members {
+            let Case { method, prepared } = member.case;
+            for series in all_sizes {
+                let batch_bytes = series.batch_bytes;
+                let row = |at| Row { method, prepared, batch_bytes, figures: assessment.reported(series, at).clone() };
+                let sample = |at: usize| Sample { method, rates: series.turns[at].slice_rates() };
 
-    fn show(&self, cases: &[Case], step: &str) {
-        let what = match cases {
-            [case] => format!("{} on {}", case.method.name(), case.prepared.name()),
-            _ => "the methods of wal.sync".to_owned(),
-        };
-        self.progress.show(u64::from(self.weight - self.weight_left), format_args!("{what}: {step}"));
+                if let Some(log) = member.log {
+                    wal.push(Pair { log: row(log), raw_row: raw.len() });
+                    log_samples.push(sample(log));
+                }
+                raw.push(row(member.raw));
+                raw_samples.push(sample(member.raw));
+            }
+        }
+        self.warn_too_fast(&raw);
+
+        let suitability = groups.last().and_then(|logs| Suitability::of(&logs.series, assessment));
+        let verdict = suitability.map(|suitability| Verdict::of(&self.place, &log_samples, &raw_samples, suitability));
+        Report { place: self.place, warnings: self.warnings, raw, wal, group_commit, verdict }
     }
 
     fn warn(&mut self, line: String) {
@@ -334,20 +400,8 @@ impl Session {
         Ok(dir)
     }
 
-    /// How long to measure the next batch size: `--seconds` for each file or log that is measured.
-    /// `share` is the number of these files and logs. Without `--full`, the result is capped at a
-    /// proportional part of the time left until the benchmark's deadline.
-    fn time_for(&self, share: u32) -> Duration {
-        let wanted = self.each * share;
-        if self.full {
-            return wanted;
-        }
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        wanted.min(left * share / self.weight_left.max(1))
-    }
-
     /// Measures `writers` threads that write and sync at the same time, each to its own file.
-    fn together(&self, writers: u32) -> CliResult<Vec<Row>> {
+    fn together(&mut self, writers: u32) -> CliResult<Vec<Row>> {
         let method = Method::Fdatasync;
         let prepared = Prepared::ZeroFill;
         let make = |writer| {
@@ -361,10 +415,7 @@ impl Session {
             let work = |file: &mut RawFile| {
                 let mut figures = Figures::new()?;
                 file.begin(batch_bytes)?;
-                let begin = Instant::now();
-                while begin.elapsed() < self.each {
-                    figures.slice(file, SLICE.min(self.each), u64::MAX, &self.stop)?;
-                }
+                figures.run(file, self.each, &self.stop)?;
                 Ok(figures)
             };
             let all: Vec<CliResult<Figures>> = std::thread::scope(|scope| {
@@ -374,7 +425,11 @@ impl Session {
             });
             let mut figures = Figures::new()?;
             for of_one in all {
-                figures.add(&of_one?);
+                let of_one = of_one?;
+                if !is_steady(&of_one) {
+                    self.warn(TOO_SHORT.to_owned());
+                }
+                figures.add(&of_one);
             }
             rows.push(Row { method, prepared, batch_bytes, figures });
         }
@@ -405,7 +460,7 @@ impl Session {
 }
 
 fn segment_bytes(size: u64) -> u64 {
-    (size / 4).clamp(MIN_SIZE_BYTES, SEGMENT_BYTES)
+    (size / SIZE_PER_SEGMENT).clamp(MIN_SIZE_BYTES, SEGMENT_BYTES)
 }
 
 /// One configuration to measure: a sync method, and the initial state of the file.
@@ -425,12 +480,6 @@ impl Case {
     fn log_sync(self) -> Option<SyncMethod> {
         log::sync_method(self.method).filter(|_| self.prepared == Prepared::ZeroFill)
     }
-
-    /// This case's relative share of the measuring time: 2 if both a raw file and a log are
-    /// measured, 1 for a raw file alone.
-    fn weight(self) -> u32 {
-        if self.log_sync().is_some() { 2 } else { 1 }
-    }
 }
 
 /// The raw file and, if applicable, the log on which one `Case` is measured.
@@ -440,8 +489,15 @@ struct Subject {
     log: Option<LogTarget>,
 }
 
-/// The results for the raw file and the log of one `Case`, at one batch size.
-struct Measured {
-    raw: Row,
-    log: Option<Row>,
+/// The results of cases that were measured together.
+struct Compared {
+    members: Vec<Member>,
+    series: Vec<Series>,
+}
+
+/// A case, with the indexes of its raw file and its log in [`Series::turns`].
+struct Member {
+    case: Case,
+    raw: usize,
+    log: Option<usize>,
 }

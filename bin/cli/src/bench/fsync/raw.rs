@@ -105,8 +105,9 @@ enum Open {
 }
 
 const NAME: &str = "raw";
-/// Bytes that are filled in one step. The measurement can be stopped between steps.
-const FILL_BYTES: usize = 1 << 20;
+/// Bytes that are filled in one write, as in the log's segments. Larger writes leave larger folios
+/// in the page cache, which slow down small syncs and so would flatter the log.
+const FILL_BYTES: usize = 256 << 10;
 
 impl RawFile {
     /// Creates the file in `dir`. Returns `None` if the file system does not support the method.
@@ -137,14 +138,9 @@ impl RawFile {
         }
     }
 
-    /// Sets the batch size and returns to the start of the file.
-    pub(super) fn begin(&mut self, batch_bytes: usize) -> CliResult {
-        self.len = batch_bytes.next_multiple_of(self.unit);
-        self.rewind()
-    }
-
-    pub(super) fn written_bytes(&self) -> usize {
-        self.len
+    /// The bytes that are written for a batch: whole blocks with `O_DIRECT`.
+    pub(super) fn written_bytes(&self, batch_bytes: usize) -> usize {
+        batch_bytes.next_multiple_of(self.unit)
     }
 
     /// Returns to the start of the file. Recreates the file if the measurement needs an empty or
@@ -225,6 +221,12 @@ impl RawFile {
 }
 
 impl Target for RawFile {
+    /// Also returns to the start of the file.
+    fn begin(&mut self, batch_bytes: usize) -> CliResult {
+        self.len = self.written_bytes(batch_bytes);
+        self.rewind()
+    }
+
     fn ready(&mut self) -> CliResult<bool> {
         if self.at + self.len as u64 <= self.size {
             return Ok(true);

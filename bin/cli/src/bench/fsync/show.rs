@@ -6,7 +6,7 @@ use super::group_commit::{self, GroupCommit};
 use super::measure::Figures;
 use super::place::Place;
 use super::raw::{Method, Prepared};
-use super::verdict::{Sample, Verdict};
+use super::verdict::Verdict;
 use crate::bench::latencies::Latencies;
 use crate::out::{human_size, table};
 
@@ -16,6 +16,8 @@ pub(super) struct Report {
     pub(super) raw: Vec<Row>,
     pub(super) wal: Vec<Pair>,
     pub(super) group_commit: Vec<GroupCommit>,
+    /// `None` with `--writers`, because the log is not measured in that mode.
+    pub(super) verdict: Option<Verdict>,
 }
 
 /// The results for one combination of sync method, initial file state and batch size.
@@ -78,16 +80,6 @@ impl Report {
         if raw > 0.0 { log / raw } else { 0.0 }
     }
 
-    /// The benchmark's conclusion; `None` with `--writers`, because the log is not measured in that
-    /// mode.
-    fn verdict(&self) -> Option<Verdict> {
-        let sample =
-            |row: &Row| Sample { method: row.method, batch_bytes: row.batch_bytes, rates: row.figures.rates.clone() };
-        let log: Vec<Sample> = self.wal.iter().map(|pair| sample(&pair.log)).collect();
-        let raw: Vec<Sample> = self.raw.iter().map(sample).collect();
-        Verdict::of(&self.place, &log, &raw)
-    }
-
     /// The report for `--json`. Its fields are documented, so scripts may rely on them.
     pub(super) fn json(&self) -> Value {
         let wal = self.wal.iter().map(|pair| {
@@ -105,7 +97,7 @@ impl Report {
             "raw": self.raw.iter().map(Row::json).collect::<Vec<_>>(),
             "wal": wal.collect::<Vec<_>>(),
             "group_commit": self.group_commit.iter().map(GroupCommit::json).collect::<Vec<_>>(),
-            "verdict": self.verdict().map(|verdict| verdict.json()),
+            "verdict": self.verdict.as_ref().map(Verdict::json),
         })
     }
 
@@ -142,7 +134,7 @@ impl Report {
         );
         text.push_str(&self.histograms());
         text.push_str(COLUMNS);
-        if let Some(verdict) = self.verdict() {
+        if let Some(verdict) = &self.verdict {
             text.push_str(&verdict.text());
             if !self.warnings.is_empty() {
                 text.push_str("  The warnings at the top may affect this verdict.\n");
@@ -187,7 +179,7 @@ METHOD       how the raw file writes and syncs a batch
 WAL.SYNC     the value of wal.sync in graven.toml that corresponds to the method
 PREPARED     what was done to the file beforehand; a node zero-fills its segments
 BATCH        bytes written for each sync
-SYNCS/S      batches a second, one after the other; MB/S is the same in bytes
+SYNCS/S      batches written one after the other, divided by their time; MB/S is the same in bytes
 SPREAD       how much SYNCS/S varies between rounds: the range of their middle half
 P50 .. MAX   microseconds to write and sync a batch: median, percentiles and the longest
 RAW SYNCS/S  SYNCS/S of a plain file; SHARE is the log's rate relative to that

@@ -40,7 +40,11 @@ pub(super) fn take_turns(
         // slow down the same next file.
         players.shuffle(rng);
         for player in &mut players {
-            player.figures.slice(player.target, turn.min(TURN), max_batches, stop)?;
+            // Once the time is over, the remaining turns have one batch each.
+            let is_over = player.target.now() - begin >= time;
+            let turn = if is_over { Duration::ZERO } else { turn.min(TURN) };
+            player.figures.slice(player.target, turn, max_batches, stop)?;
+            player.target.rest()?;
         }
         rounds += 1;
     }
@@ -59,6 +63,10 @@ mod tests {
     }
 
     impl Target for Named<'_> {
+        fn begin(&mut self, _batch_bytes: usize) -> CliResult {
+            Ok(())
+        }
+
         fn ready(&mut self) -> CliResult<bool> {
             Ok(true)
         }

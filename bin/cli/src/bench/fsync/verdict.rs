@@ -1,4 +1,4 @@
-//! The conclusion of `graven bench fsync`: the rate of synced appends, the recommended value of
+//! The conclusion of `graven bench fsync`: whether the disk suits a node, the recommended value of
 //! `wal.sync`, and whether syncs appear to really reach the disk.
 
 use serde_json::{Value, json};
@@ -7,6 +7,7 @@ use super::measure::Quartiles;
 use super::place::Place;
 use super::raw::Method;
 use super::show::rounded;
+use super::suitability::{Grade, Suitability};
 use crate::bench::median;
 
 /// A sync rate (per second) that is too high for any disk that really makes writes durable.
@@ -22,13 +23,13 @@ const MIN_GAIN: f64 = 0.15;
 #[derive(Debug, Clone)]
 pub(super) struct Sample {
     pub(super) method: Method,
-    pub(super) batch_bytes: usize,
     /// Syncs per second in each round.
     pub(super) rates: Vec<f64>,
 }
 
 impl Sample {
-    fn syncs_per_second(&self) -> f64 {
+    /// The rate between the disk's waits, which shows a cache even if the disk is throttled.
+    fn median_rate(&self) -> f64 {
         median(self.rates.clone())
     }
 }
@@ -99,10 +100,7 @@ pub(super) struct Verdict {
     method: Method,
     /// A comparison of each other sync method with the default method.
     alternatives: Vec<Comparison>,
-    /// The measurement of the recommended sync method at the smallest batch size.
-    single: Sample,
-    /// The measurement of the recommended sync method at the largest batch size.
-    bulk: Sample,
+    suitability: Suitability,
     durability: Durability,
 }
 
@@ -118,9 +116,8 @@ enum Durability {
 }
 
 impl Verdict {
-    /// Derives the benchmark's conclusion; `None` unless `log` has measurements of the default sync
-    /// method.
-    pub(super) fn of(place: &Place, log: &[Sample], raw: &[Sample]) -> Option<Verdict> {
+    /// Derives the benchmark's conclusion. The samples of each method are ordered by batch size.
+    pub(super) fn of(place: &Place, log: &[Sample], raw: &[Sample], suitability: Suitability) -> Verdict {
         let [default, others @ ..] = Method::OF_LOG;
         let alternatives = Vec::from_iter(others.into_iter().filter_map(|other| Comparison::of(log, other, default)));
 
@@ -128,29 +125,29 @@ impl Verdict {
         // so far. Otherwise noise would decide between two equally good methods.
         let mut method = default;
         for winner in alternatives.iter().filter(|alternative| alternative.is_clear_win()) {
-            if Comparison::of(log, winner.method, method)?.is_clear_win() {
+            if Comparison::of(log, winner.method, method).is_some_and(|comparison| comparison.is_clear_win()) {
                 method = winner.method;
             }
         }
 
-        let single = log.iter().find(|sample| sample.method == method)?.clone();
-        let bulk = log.iter().rfind(|sample| sample.method == method)?.clone();
-        let fastest = raw.iter().map(Sample::syncs_per_second).fold(0.0, f64::max);
-        Some(Verdict { method, alternatives, single, bulk, durability: Durability::of(place, fastest) })
+        let fastest = raw.iter().map(Sample::median_rate).fold(0.0, f64::max);
+        Verdict { method, alternatives, suitability, durability: Durability::of(place, fastest) }
     }
 
-    fn bulk_mb_per_second(&self) -> f64 {
-        self.bulk.syncs_per_second() * self.bulk.batch_bytes as f64 / 1e6
+    fn grade(&self) -> Grade {
+        match self.durability {
+            Durability::Implausible | Durability::Memory => Grade::Unsuitable,
+            Durability::Plausible | Durability::Cached | Durability::Remote => self.suitability.grade(),
+        }
     }
 
     pub(super) fn json(&self) -> Value {
-        json!({
-            "synced_appends_per_second": self.single.syncs_per_second().round(),
-            "bulk_mb_per_second": (self.bulk_mb_per_second() * 10.0).round() / 10.0,
-            "wal_sync": self.method.setting(),
-            "alternatives": Vec::from_iter(self.alternatives.iter().map(Comparison::json)),
-            "durability": self.durability.name_and_text().0,
-        })
+        let mut verdict = self.suitability.json();
+        verdict["suitability"] = json!(self.grade().name_and_text().0);
+        verdict["wal_sync"] = json!(self.method.setting());
+        verdict["alternatives"] = self.alternatives.iter().map(Comparison::json).collect();
+        verdict["durability"] = json!(self.durability.name_and_text().0);
+        verdict
     }
 
     pub(super) fn text(&self) -> String {
@@ -160,13 +157,11 @@ impl Verdict {
             Method::DirectDsync => "its gain exceeds the spread, but recent records bypass the page cache",
             _ => "its gain exceeds the spread",
         };
+        let suitability = self.suitability.lines().join("\n  ");
 
         format!(
-            "\nverdict\n  This disk allows {:.0} synced appends a second, one after the other.\n  \
-             Concurrent appends share their syncs, up to {:.0} MB/s.\n{alternatives}  \
-             Choose wal.sync = \"{}\": {reason}.\n  {}.\n",
-            self.single.syncs_per_second(),
-            self.bulk_mb_per_second(),
+            "\nverdict\n  {}\n  {suitability}\n{alternatives}  Choose wal.sync = \"{}\": {reason}.\n  {}.\n",
+            self.grade().name_and_text().1,
             self.method.setting().unwrap_or_default(),
             self.durability.name_and_text().1,
         )
@@ -207,7 +202,11 @@ impl Durability {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+
+    const MILLISECOND: Duration = Duration::from_millis(1);
 
     fn place(filesystem: &str, options: &str) -> Place {
         let (device, write_cache) = Default::default();
@@ -217,17 +216,14 @@ mod tests {
     /// Two samples for `method`: one with the sync rates `rates` for single appends, and one with a
     /// tenth of those rates for large batches.
     fn samples(method: Method, rates: [f64; 5]) -> Vec<Sample> {
-        vec![
-            Sample { method, batch_bytes: 512, rates: rates.to_vec() },
-            Sample { method, batch_bytes: 1_000_000, rates: rates.map(|rate| rate / 10.0).to_vec() },
-        ]
+        vec![Sample { method, rates: rates.to_vec() }, Sample { method, rates: rates.map(|rate| rate / 10.0).to_vec() }]
     }
 
     /// Compares the sync methods in `others` with `fdatasync`, and returns the verdict as JSON.
     /// `fdatasync`, the default method, gets a steady 1,000 single appends per second.
     fn verdict(others: &[Vec<Sample>]) -> Value {
         let log = [samples(Method::Fdatasync, [1000.0; 5]), others.concat()].concat();
-        Verdict::of(&place("ext4", "rw"), &log, &log).expect("a verdict").json()
+        Verdict::of(&place("ext4", "rw"), &log, &log, Suitability::steady(MILLISECOND)).json()
     }
 
     #[test]
@@ -236,14 +232,27 @@ mod tests {
         assert_eq!(verdict(&[noisy])["wal_sync"], "fdatasync");
 
         let steady = samples(Method::DirectDsync, [100.0, 1250.0, 1300.0, 1350.0, 1700.0]);
-        let expected = json!({
-            "wal_sync": "direct",
-            "synced_appends_per_second": 1300.0,
-            "bulk_mb_per_second": 130.0,
-            "alternatives": [{"wal_sync": "direct", "gain": 0.3, "spread": 0.1}],
-            "durability": "plausible",
-        });
-        assert_eq!(verdict(&[steady]), expected);
+        let verdict = verdict(&[steady]);
+        assert_eq!(verdict["wal_sync"], "direct");
+        assert_eq!(verdict["alternatives"], json!([{"wal_sync": "direct", "gain": 0.3, "spread": 0.1}]));
+    }
+
+    #[test]
+    fn sync_times_and_durability_decide_whether_a_disk_suits_a_node() {
+        let log = samples(Method::Fdatasync, [1000.0; 5]);
+        for (filesystem, sync_ms, grade, effect) in [
+            ("ext4", 1, "suitable", "No sync took over 1 s"),
+            ("ext4", 300, "limited", "a fail-over takes up to 5.0 s"),
+            ("ext4", 1500, "limited", "a leader hands over"),
+            ("ext4", 2500, "unsuitable", "may lose its leader"),
+            ("ext4", 12_000, "unsuitable", "Clients time out after 10 s if"),
+            ("ext4", 31_000, "unsuitable", "A node ends"),
+            ("tmpfs", 1, "unsuitable", "This is memory"),
+        ] {
+            let verdict = Verdict::of(&place(filesystem, "rw"), &log, &log, Suitability::steady(sync_ms * MILLISECOND));
+            assert_eq!(verdict.json()["suitability"], grade);
+            assert!(verdict.text().contains(effect), "{}", verdict.text());
+        }
     }
 
     #[test]

@@ -1,0 +1,160 @@
+//! Judges a whole run: whether it was long enough for its rates, and whether the rate fell.
+//!
+//! A rate is the work divided by its time, so it includes every wait that occurred. It can still be
+//! far from the disk's lasting rate, if a few long waits decide it or the disk's speed changes.
+
+use std::time::Duration;
+
+use super::measure::{Figures, Work};
+use super::series::Series;
+
+/// The largest relative error that a check accepts. It leaves a margin below the fifth that the
+/// report promises, because the checks themselves use measured figures.
+const TOLERANCE: f64 = 0.15;
+/// How many standard errors must fit into [`TOLERANCE`].
+const STANDARD_ERRORS: f64 = 2.5;
+/// Fewer syncs say nothing about their variation.
+const MIN_SYNCS: u64 = 3;
+/// The rate has fallen if it ends below this fraction of an earlier rate.
+const FALLEN: f64 = 0.75;
+
+/// The syncs of group commit with one number of writers.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct GroupSyncs {
+    pub(super) work: Work,
+    pub(super) longest_sync: Duration,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Assessment {
+    /// The number of all timed syncs.
+    pub(super) syncs: u64,
+    /// The time of all timed syncs.
+    pub(super) time: Duration,
+    pub(super) longest_sync: Duration,
+    /// The most by which any sync exceeded the median of its row.
+    longest_wait: Duration,
+    pub(super) fall: Option<Fall>,
+    /// Whether a rate in the tables may be off by more than a fifth.
+    pub(super) is_too_short_for_tables: bool,
+    /// Whether a rate in the verdict may be off by more than a fifth.
+    pub(super) is_too_short_for_verdict: bool,
+}
+
+/// A rate that was clearly lower at the end of the run than earlier.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Fall {
+    pub(super) from: f64,
+    pub(super) to: f64,
+    pub(super) unit: &'static str,
+}
+
+impl Assessment {
+    /// Judges the results of a run, in which `group_commit` came before `series`.
+    pub(super) fn of(group_commit: &[GroupSyncs], series: &[&Series]) -> Assessment {
+        let all = || series.iter().flat_map(|series| series.turns.iter().chain(&series.alone));
+        let longest_of_groups = group_commit.iter().map(|row| row.longest_sync).max().unwrap_or_default();
+        let usual_sync = all().map(|figures| figures.latencies.quantile(0.5)).min().unwrap_or_default();
+        let group_wait = longest_of_groups.saturating_sub(usual_sync);
+        let total: Work = all().map(Figures::total).chain(group_commit.iter().map(|row| row.work)).sum();
+        let longest_wait = all().map(|figures| figures.latencies.longest_wait()).fold(group_wait, Duration::max);
+
+        // The series of the default log, from single appends to bulk.
+        let of_default: Vec<_> = series.iter().filter_map(|series| Some((*series, series.alone.as_ref()?))).collect();
+        let fall = find_fall(group_commit, &of_default);
+        let is_sound = |alone: &Figures| is_steady(alone) && outlasts(alone.total(), longest_wait);
+        let mut of_verdict = of_default.first().into_iter().chain(of_default.last());
+        let is_verdict_sound = fall.is_none() && of_verdict.all(|(_, alone)| is_sound(alone));
+
+        let are_turns_sound = (series.iter().flat_map(|series| &series.turns))
+            .all(|figures| is_precise(figures) && outlasts(figures.total(), longest_wait));
+        // The default log must have had the same rate in its turns as it had alone.
+        let are_turns_confirmed = of_default.iter().all(|(series, alone)| {
+            let in_turns = series.default_log.map_or(0.0, |at| series.turns[at].syncs_per_second());
+            is_sound(alone) && agree(in_turns, alone.syncs_per_second())
+        });
+        // Group commit cannot sync more often than one writer of single appends, except on credit.
+        let max_rate = of_default.first().map_or(f64::MAX, |(_, single)| single.syncs_per_second() * (1.0 + TOLERANCE));
+        let is_group_commit_sound =
+            group_commit.iter().all(|row| outlasts(row.work, longest_wait) && row.work.per_second() <= max_rate);
+
+        Assessment {
+            syncs: total.syncs,
+            time: total.time,
+            longest_sync: all().map(|figures| figures.latencies.quantile(1.0)).fold(longest_of_groups, Duration::max),
+            longest_wait,
+            fall,
+            is_too_short_for_tables: !(is_verdict_sound
+                && are_turns_sound
+                && are_turns_confirmed
+                && is_group_commit_sound),
+            is_too_short_for_verdict: !is_verdict_sound,
+        }
+    }
+
+    /// The figures to report for the target with the index `target`. These are normally the figures
+    /// of its turns. If one wait could distort those, the default log reports its figures alone.
+    pub(super) fn reported<'a>(&self, series: &'a Series, target: usize) -> &'a Figures {
+        let turns = &series.turns[target];
+        match &series.alone {
+            Some(alone) if Some(target) == series.default_log && !outlasts(turns.total(), self.longest_wait) => alone,
+            _ => turns,
+        }
+    }
+}
+
+/// Whether a measurement without pauses has a precise rate, which is the same in both its halves.
+pub(super) fn is_steady(figures: &Figures) -> bool {
+    let [first, second] = figures.halves();
+    is_precise(figures) && agree(first.per_second(), second.per_second())
+}
+
+fn is_precise(figures: &Figures) -> bool {
+    figures.total().syncs >= MIN_SYNCS && STANDARD_ERRORS * figures.relative_standard_error() <= TOLERANCE
+}
+
+/// Whether one `wait` more or less would change the rate of `work` only slightly.
+fn outlasts(work: Work, wait: Duration) -> bool {
+    wait <= work.time.mul_f64(TOLERANCE)
+}
+
+fn agree(rate: f64, reference: f64) -> bool {
+    (rate - reference).abs() <= TOLERANCE * reference
+}
+
+/// Compares the last single appends with all earlier rates of syncs, and the last bulk writes with
+/// all earlier rates of bytes. On an unchanged disk, no other batch size beats them in that unit.
+fn find_fall(group_commit: &[GroupSyncs], of_default: &[(&Series, &Figures)]) -> Option<Fall> {
+    let mut early_syncs = group_commit.iter().map(|row| row.work).sum::<Work>().per_second();
+    let mut early_mb = 0.0_f64;
+    for (series, _) in of_default {
+        // The slowest target counts, because the others may have missed the disk's waits by luck.
+        let rate = series.turns.iter().map(Figures::syncs_per_second).fold(f64::MAX, f64::min);
+        early_syncs = early_syncs.max(rate);
+        early_mb = early_mb.max(rate * series.batch_bytes as f64 / 1e6);
+    }
+
+    let (_, single) = of_default.first()?;
+    if let Some(rate) = fallen_rate(single, early_syncs, single.latencies.longest_wait()) {
+        return Some(Fall { from: early_syncs, to: rate, unit: "syncs a second" });
+    }
+
+    let (largest, bulk) = of_default.last()?;
+    let batch_mb = largest.batch_bytes as f64 / 1e6;
+    // A limit of bytes may cause just one wait here, but then it has also delayed the turns.
+    let wait = bulk.latencies.longest_wait();
+    let is_repeated = largest.turns.iter().any(|figures| figures.latencies.longest_wait() > wait / 2);
+    let rate = fallen_rate(bulk, early_mb / batch_mb, if is_repeated { Duration::ZERO } else { wait })?;
+    Some(Fall { from: early_mb, to: rate * batch_mb, unit: "MB/s" })
+}
+
+/// The rate of `figures` or of their second half, if it is clearly below `early_rate`. A single
+/// stall is no fall, so the comparison leaves out the time `stall`.
+fn fallen_rate(figures: &Figures, early_rate: f64, stall: Duration) -> Option<f64> {
+    let [_, second_half] = figures.halves();
+    let has_fallen = |work: &Work| {
+        let time = work.time.saturating_sub(stall);
+        (work.syncs as f64) < FALLEN * early_rate * time.as_secs_f64() && work.syncs >= MIN_SYNCS
+    };
+    [second_half, figures.total()].into_iter().find(has_fallen).map(Work::per_second)
+}
