@@ -50,6 +50,30 @@ fn http_never_reports_more_than_its_rate_after_a_stall_in_the_warm_up() {
     assert!(report["records_per_second"].as_f64().expect("a rate") <= 100.0, "{report}");
 }
 
+#[test]
+fn read_does_not_report_a_rate_that_a_stall_delayed() {
+    /// Outlasts the warm-up and the measured second, so that the records take two seconds or more.
+    const STALL: Duration = Duration::from_secs(3);
+    let dev = Dev::start(1, &[]);
+    let node = dev.node_pid("n1").expect("the node runs");
+
+    let done = thread::scope(|scope| {
+        let dev = &dev;
+        let bench = scope.spawn(move || dev.run(&["bench", "read", "--rate", "100", "--seconds", "1", "--json"]));
+
+        dev.run(&["read", "--follow", "--count", "1"]).expect(0);
+        signal(node, Signal::STOP);
+        thread::sleep(STALL);
+        signal(node, Signal::CONT);
+        bench.join().expect("the benchmark ends")
+    });
+
+    let report: Value = serde_json::from_slice(&done.expect(0).stdout).expect("JSON");
+    let [appended, delivered, longest_us] = positive(&report, ["appended_per_second", "records_per_second", "max_us"]);
+    // On a busy machine, the stall may begin only after the measurement.
+    assert!(longest_us < 2e6 || (appended < 75.0 && delivered < 75.0), "{report}");
+}
+
 /// Keeping to either schedule would take longer than a command may.
 #[test]
 fn http_ends_on_time_at_any_rate() {
@@ -165,8 +189,8 @@ fn read_tells_how_soon_subscribers_have_what_is_appended() {
     let args = "read --dev --subscribers 3 --connections 2 --rate 500 --seconds 1";
     let report = measured_calmly(args, |report| {
         let [appended, all] = positive(report, ["appended_per_second", "records_per_second"]);
-        assert!(appended <= 550.0 && all == 3.0 * appended, "{report}");
-        appended >= 450.0
+        assert!(appended <= 550.0 && all <= 3.0 * 550.0, "{report}");
+        appended >= 450.0 && all >= 3.0 * 450.0
     });
     assert!(positive(&report, ["p50_us", "p99_us", "worst_p99_us", "max_us"]).is_sorted(), "{report}");
     run(["bench", "read", "--rate", "10", "--size", "8"]).expect(2);

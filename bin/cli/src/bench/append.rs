@@ -35,7 +35,7 @@ pub(super) struct Append {
     /// Report how long each stage of an append took in the nodes
     #[arg(long)]
     stages: bool,
-    /// Measure N times and report the median of each figure
+    /// Measure N times and report the rates over all runs, and the median of other figures
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
 }
@@ -55,7 +55,7 @@ impl Append {
                 Ok(())
             });
             measured.await?;
-            let figures = super::medians(&runs);
+            let figures = super::runs::combine(&runs);
             out::print_result(global, &figures, || self.text(&figures))
         })
     }

@@ -71,7 +71,12 @@ impl Latencies {
     pub(super) fn with_throughput(&self, records: u64, size: usize, seconds: f64) -> Value {
         let per_second = records as f64 / seconds;
         let mb_per_second = per_second * size as f64 / 1e6;
-        let mut figures = json!({"records_per_second": per_second, "mb_per_second": mb_per_second, "records": records});
+        let mut figures = json!({
+            "records_per_second": per_second,
+            "mb_per_second": mb_per_second,
+            "records": records,
+            "seconds": seconds,
+        });
         self.add_to(&mut figures);
         figures
     }

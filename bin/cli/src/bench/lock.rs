@@ -105,14 +105,17 @@ impl Lock {
     async fn cores(&self, client: &Client) -> Cores {
         let before = Counters::read(client).await;
         let own = own_cpu_seconds();
+        let begin = Instant::now();
         tokio::time::sleep(Duration::from_secs_f64(self.seconds)).await;
         let after = Counters::read(client).await;
+        let elapsed = begin.elapsed().as_secs_f64();
+
         let nodes = after.to_json(&before, 1);
         let seconds = nodes.as_array().into_iter().flatten().map(|node| number(node, "/cpu_seconds")).sum::<f64>();
         Cores {
             frames: after.max_increase(&before, |stats| stats.frames),
-            nodes: seconds / self.seconds,
-            client: (own_cpu_seconds() - own) / self.seconds,
+            nodes: seconds / elapsed,
+            client: (own_cpu_seconds() - own) / elapsed,
         }
     }
 

@@ -4,7 +4,7 @@ use std::process::{ExitCode, Termination};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::task::JoinSet;
 
 use super::Global;
@@ -26,6 +26,7 @@ mod pace;
 mod quic;
 mod read;
 mod report;
+mod runs;
 mod stages;
 mod stream;
 mod worker;
@@ -119,40 +120,5 @@ fn median(mut values: Vec<f64>) -> f64 {
     match values.len() {
         0 => 0.0,
         len => f64::midpoint(values[(len - 1) / 2], values[len / 2]),
-    }
-}
-
-/// Combines several JSON reports of the same structure. Each number in the result is the median
-/// across the reports; all other values are taken from the first report.
-fn medians(reports: &[Value]) -> Value {
-    match reports.first() {
-        Some(Value::Object(first)) => {
-            let of = |key: &String| reports.iter().filter_map(|report| report.get(key).cloned()).collect::<Vec<_>>();
-            first.keys().map(|key| (key.clone(), medians(&of(key)))).collect()
-        }
-        Some(Value::Array(first)) => {
-            let of = |at: usize| reports.iter().filter_map(|report| report.get(at).cloned()).collect::<Vec<_>>();
-            (0..first.len()).map(|at| medians(&of(at))).collect()
-        }
-        Some(Value::Number(_)) => {
-            let middle = median(reports.iter().filter_map(Value::as_f64).collect());
-            if reports.iter().all(Value::is_u64) { json!(middle.round() as u64) } else { json!(middle) }
-        }
-        other => other.cloned().unwrap_or_default(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn medians_of_reports_keep_their_form() {
-        let run = |rate: f64, syncs: u64| json!({ "rate": rate, "nodes": [{ "name": "n1", "syncs": syncs }] });
-        let runs = [run(3.5, 10), run(1.5, 31), run(9.0, 20)];
-        assert_eq!(medians(&runs), run(3.5, 20));
-        assert_eq!(medians(&runs[..2]), run(2.5, 21));
-        assert_eq!(medians(&runs[..1]), runs[0]);
-        assert_eq!(medians(&[]), Value::Null);
     }
 }

@@ -26,7 +26,7 @@ use crate::{Global, context, out};
 /// Measure QUIC between two processes, with graven's settings
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench quic --mtu 1452,6500 --window 256K,1M\n\nThe first line of the defaults has the settings for nodes on one machine with large socket buffers, the second one those for different machines. Figures are medians over the rounds, which measure all settings in turn."
+    after_help = "Example: graven bench quic --mtu 1452,6500 --window 256K,1M\n\nThe first line of the defaults has the settings for nodes on one machine with large socket buffers, the second one those for different machines. Each round measures all settings in turn. Rates are over all rounds, and times are medians."
 )]
 pub(super) struct Quic {
     /// Largest datagrams to try, in bytes of UDP payload
@@ -74,8 +74,8 @@ const HEAD: [&str; 6] = ["DATAGRAMS", "WINDOW", "64 B THERE AND BACK", "P99", "S
 struct Figures {
     p50_us: f64,
     p99_us: f64,
-    send_mb: f64,
-    receive_mb: f64,
+    sending: Duration,
+    receiving: Duration,
     datagram_bytes: u16,
 }
 
@@ -85,7 +85,7 @@ impl Quic {
             let mut signals = Signals::install()?;
             let scratch = Scratch::create(&std::env::temp_dir())?;
             let measured = signals.interrupt(self.measure(&scratch.path)).await?;
-            let rows: Vec<Value> = measured.iter().map(to_json).collect();
+            let rows: Vec<Value> = measured.iter().map(|rounds| to_json(rounds, self.bytes)).collect();
             let figures =
                 json!({ "echo_bytes": ECHO_BYTES, "bytes": self.bytes, "rounds": self.rounds, "settings": rows });
             out::print_result(global, &figures, || out::table(&HEAD, .., rows.iter().map(cells)))
@@ -98,8 +98,11 @@ impl Quic {
         let tls = create_identity(dir)?;
         let mut all: Vec<Rounds> =
             settings(self).into_iter().map(|(mtu, window)| Rounds { mtu, window, rounds: Vec::new() }).collect();
-        for _ in 0..self.rounds {
-            for Rounds { mtu, window, rounds } in &mut all {
+        let count = all.len();
+        for round in 0..self.rounds as usize {
+            // Each round begins with another setting.
+            for turn in 0..count {
+                let Rounds { mtu, window, rounds } = &mut all[(round + turn) % count];
                 rounds.push(self.one_round(dir, &tls, *mtu, *window).await?);
             }
         }
@@ -120,15 +123,14 @@ impl Quic {
         let end = Instant::now() + Duration::from_secs_f64(self.seconds);
         connection.echo(ECHO_BYTES, end, |took| trips.record(took)).await.map_err(Failure::internal)?;
 
-        let rate = |took: Duration| self.bytes as f64 / 1e6 / took.as_secs_f64();
-        let send_mb = rate(connection.send(self.bytes).await.map_err(Failure::internal)?);
-        let receive_mb = rate(connection.receive(self.bytes).await.map_err(Failure::internal)?);
+        let sending = connection.send(self.bytes).await.map_err(Failure::internal)?;
+        let receiving = connection.receive(self.bytes).await.map_err(Failure::internal)?;
         let datagram_bytes = connection.datagram_bytes();
         connection.close();
         listener.end().await;
 
         let at = |quantile| trips.histogram().value_at_quantile(quantile) as f64 / 1000.0;
-        Ok(Figures { p50_us: at(0.5), p99_us: at(0.99), send_mb, receive_mb, datagram_bytes })
+        Ok(Figures { p50_us: at(0.5), p99_us: at(0.99), sending, receiving, datagram_bytes })
     }
 }
 
@@ -172,16 +174,20 @@ struct Rounds {
     rounds: Vec<Figures>,
 }
 
-fn to_json(Rounds { mtu, window, rounds }: &Rounds) -> Value {
+fn to_json(Rounds { mtu, window, rounds }: &Rounds, bytes_per_round: u64) -> Value {
     let of = |get: fn(&Figures) -> f64| (super::median(rounds.iter().map(get).collect()) * 10.0).round() / 10.0;
+    let mb_per_second = |time: fn(&Figures) -> Duration| {
+        let megabytes = bytes_per_round as f64 * rounds.len() as f64 / 1e6;
+        (megabytes / rounds.iter().map(time).sum::<Duration>().as_secs_f64() * 10.0).round() / 10.0
+    };
     json!({
         "mtu": mtu,
         "datagram_bytes": rounds.last().map(|round| round.datagram_bytes),
         "window_bytes": window,
         "p50_us": of(|round| round.p50_us),
         "p99_us": of(|round| round.p99_us),
-        "send_mb_per_second": of(|round| round.send_mb),
-        "receive_mb_per_second": of(|round| round.receive_mb),
+        "send_mb_per_second": mb_per_second(|round| round.sending),
+        "receive_mb_per_second": mb_per_second(|round| round.receiving),
     })
 }
 

@@ -171,6 +171,7 @@ async fn read(
         "slowest_records_per_second": slowest(|received| received.records),
         "slowest_mb_per_second": slowest(|received| received.bytes) / 1e6,
         "records": records,
+        "seconds": seconds,
         "nodes": after.to_json(&before, records),
     }))
 }
@@ -212,20 +213,26 @@ async fn follow(
         appenders.push(writer.appender().await?);
     }
 
+    let histograms = subscriptions.iter().map(|_| Latencies::new()).collect::<CliResult<Vec<_>>>()?;
+    let before = Counters::read(writer).await;
+
     let start = Instant::now();
     let clock =
         Clock { run, start, measured_from: WARM_UP, measured_until: WARM_UP + Duration::from_secs(bench.seconds) };
     let mut subscribers = JoinSet::new();
-    for mut subscription in subscriptions {
+    for (mut subscription, mut latencies) in subscriptions.into_iter().zip(histograms) {
         subscribers.spawn(async move {
-            let mut latencies = Latencies::new()?;
+            let mut last_arrival = Duration::ZERO;
             while let Some(item) = subscription.next().await {
                 let Item::Records(records) = item? else { continue };
                 let now = start.elapsed();
                 for record in &records {
                     match clock.called(&record.payload) {
-                        Some(called) if called == Duration::MAX => return Ok(latencies),
-                        Some(called) if clock.counts(called) => latencies.record(now.saturating_sub(called)),
+                        Some(called) if called == Duration::MAX => return Ok((latencies, last_arrival)),
+                        Some(called) if clock.counts(called) => {
+                            latencies.record(now.saturating_sub(called));
+                            last_arrival = now;
+                        }
                         _ => {}
                     }
                 }
@@ -234,7 +241,6 @@ async fn follow(
         });
     }
 
-    let before = Counters::read(writer).await;
     let size = bench.size;
     let runtime = tokio::runtime::Handle::current();
     let appending = task::spawn_blocking(move || append(appenders, rate, size, clock, &runtime));
@@ -242,18 +248,20 @@ async fn follow(
     for appender in appenders {
         appender.finish().await?;
     }
+    let last_acknowledgement = start.elapsed();
     let after = Counters::read(writer).await;
     writer.append([clock.record(Duration::MAX, bench.size)]).await?;
 
-    let all = join_all(subscribers).await?;
+    let (all, last_arrivals): (Vec<Latencies>, Vec<Duration>) = join_all(subscribers).await?.into_iter().unzip();
     if all.iter().any(|latencies| latencies.count() != appended) {
         return Err(Failure::internal("a subscriber did not receive every record exactly once"));
     }
 
     let together = Latencies::sum(&all)?;
-    let mut figures = together.with_throughput(together.count(), bench.size, bench.seconds as f64);
+    let seconds = clock.seconds_until(last_arrivals.into_iter().max().unwrap_or_default());
+    let mut figures = together.with_throughput(together.count(), bench.size, seconds);
     figures["subscribers"] = json!(bench.subscribers);
-    figures["appended_per_second"] = json!(appended as f64 / bench.seconds as f64);
+    figures["appended_per_second"] = json!(appended as f64 / clock.seconds_until(last_acknowledgement));
     figures["worst_p99_us"] = json!(all.iter().map(|latencies| latencies.quantile_us(0.99)).max());
     figures["nodes"] = after.to_json(&before, appended);
     Ok(figures)
@@ -273,6 +281,12 @@ struct Clock {
 impl Clock {
     fn counts(&self, called: Duration) -> bool {
         (self.measured_from..self.measured_until).contains(&called)
+    }
+
+    /// The time that the measured records took, if the last one was done at `done`. It exceeds the
+    /// planned time if the cluster or a subscriber fell behind.
+    fn seconds_until(&self, done: Duration) -> f64 {
+        (done.max(self.measured_until) - self.measured_from).as_secs_f64()
     }
 
     /// Builds a payload of `size` bytes, stamped with the append time `called`. `Duration::MAX`

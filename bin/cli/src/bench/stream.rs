@@ -57,11 +57,17 @@ impl Stream {
         let created = are_new.into_iter().filter(|is_new| *is_new).count();
         let created_per_s = created as f64 / begin.elapsed().as_secs_f64();
 
-        let mut one = 0;
-        let mut any = 0;
+        let mut one = Appended::default();
+        let mut any = Appended::default();
+        let mut loads = [(&streams[..1], &mut one), (&streams[..], &mut any)];
         for _ in 0..TURNS {
-            one += self.append(&streams[..1]).await?;
-            any += self.append(&streams).await?;
+            for (streams, appended) in &mut loads {
+                let begin = Instant::now();
+                appended.appends += self.append(streams).await?;
+                appended.time += begin.elapsed();
+            }
+            // The loads take turns in going first.
+            loads.reverse();
         }
 
         let mut opened = Latencies::new()?;
@@ -76,7 +82,7 @@ impl Stream {
             opened.record(begin.elapsed());
         }
 
-        let per_s = |appends: u64| (appends as f64 / self.seconds).round();
+        let per_s = |appended: Appended| (appended.appends as f64 / appended.time.as_secs_f64()).round();
         Ok(json!({
             "streams": self.streams,
             "created": created,
@@ -104,6 +110,13 @@ impl Stream {
         });
         Ok(futures_util::future::try_join_all(callers).await?.into_iter().sum())
     }
+}
+
+/// A number of appends, and the time until the last of them was acknowledged.
+#[derive(Default)]
+struct Appended {
+    appends: u64,
+    time: Duration,
 }
 
 /// Stride through the list of streams. The stride is a prime number, so that every stream is

@@ -3,7 +3,8 @@
 //!
 //! Each result comes from a `graven bench` command that runs as a separate process, so the page can
 //! name the command that reproduces it. The commands take turns for several rounds, so that other
-//! load on the machine affects them alike. The page shows the medians.
+//! load on the machine affects them alike. The page shows rates over all rounds, and the medians of
+//! other figures.
 
 mod page;
 mod plots;
@@ -133,7 +134,7 @@ impl Report {
     }
 }
 
-/// Runs every benchmark command that `rows` need, once per round. Returns each command's median
+/// Runs every benchmark command that `rows` need, once per round. Returns each command's combined
 /// results. If a command fails in any round, it gets a warning instead of a result.
 async fn measure(
     report: &Report,
@@ -169,7 +170,7 @@ async fn measure(
     }
 
     found.retain(|_, runs| runs.len() == rounds);
-    Ok(found.into_iter().map(|(command, runs)| (command, super::medians(&runs))).collect())
+    Ok(found.into_iter().map(|(command, runs)| (command, super::runs::combine(&runs))).collect())
 }
 
 /// Runs one benchmark command. Returns its JSON results, or the reason why it failed.

@@ -51,7 +51,8 @@ fn machine(report: &Report, warnings: &[String]) -> String {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
     let (disk, disk_warnings) = medium(Path::new("."));
-    let rounds = if report.quick { "one short round (`--quick`)" } else { "medians of three rounds" };
+    let rounds =
+        if report.quick { "one short round (`--quick`)" } else { "rates over three rounds, medians of other figures" };
     let mut text = format!(
         "graven {}, {}; {cores} cores, {} {}; {disk}. Nodes and clients share the machine; {rounds}, default configuration.\n",
         env!("CARGO_PKG_VERSION"),
