@@ -8,7 +8,7 @@ use graven_net::client::{Client, ClientConfig};
 use serde_json::{Value, json};
 
 use super::cluster::{Counters, Target, per_million};
-use super::load::{Load, Outcome};
+use super::load::{Clients, Load, Outcome, Running};
 use super::stages::{self, Stages};
 use super::{WARM_UP, number, own_cpu_seconds};
 use crate::context::Signals;
@@ -40,6 +40,14 @@ pub(super) struct Append {
     runs: u32,
 }
 
+/// The state of the clients just before the measured time.
+enum Start {
+    /// The clients have warmed up, and are measured from this time on.
+    Warm(Instant, Running),
+    /// The clients have loaded their certificates, but have not begun to connect.
+    Cold(Clients),
+}
+
 impl Append {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on_load(global, self.load.connections(), async {
@@ -65,24 +73,26 @@ impl Append {
         let client = &Client::connect(config.clone()).await?;
         let mut stages = self.stages.then(Stages::default);
         let length = Duration::from_secs(self.seconds);
-        let mut warm = None;
-        if !self.cold {
-            let mut clients = self.load.connect(config).await?;
+        let start = if self.cold {
+            Start::Cold(self.load.unconnected(config)?)
+        } else {
+            let clients = self.load.connect(config).await?;
             let begin = Instant::now() + WARM_UP;
-            warm = Some((begin, clients.start(begin, begin + length)));
+            let running = clients.start(begin, begin + length);
             tokio::time::sleep_until(begin.into()).await;
-        }
+            Start::Warm(begin, running)
+        };
 
         let before = Counters::read(client).await;
         if let Some(stages) = &mut stages {
             stages.begin(client).await;
         }
         let cpu_before = own_cpu_seconds();
-        let (begin, running) = match warm {
-            Some(warm) => warm,
-            None => {
+        let (begin, running) = match start {
+            Start::Warm(begin, running) => (begin, running),
+            Start::Cold(clients) => {
                 let begin = Instant::now();
-                (begin, self.load.unconnected(config)?.start(begin, begin + length))
+                (begin, clients.start(begin, begin + length))
             }
         };
 
@@ -104,14 +114,16 @@ impl Append {
             stages.end(client).await;
         }
 
-        let mut outcome = running.finish(global).await?;
+        let (mut outcome, latencies) = running.finish(global).await?;
         if let Some(offered) = self.load.offered_records(seconds) {
             // Cap the count at the records that `--rate` scheduled in the measured interval. Any
             // excess consists of delayed records from the warm-up.
             outcome.records = outcome.records.min(offered);
         }
 
-        let mut figures = self.figures(&outcome, seconds, cpu_seconds, &before, &after);
+        let mut figures = latencies.with_throughput(outcome.records, self.load.calls.size, seconds);
+        figures["mean_us"] = json!(latencies.mean_us());
+        add_costs(&mut figures, &outcome, cpu_seconds, &before, &after);
         if !is_interrupted && let Some(unsent) = self.load.unsent_calls(self.seconds, &outcome) {
             figures["unsent_calls"] = json!(unsent);
         }
@@ -119,21 +131,9 @@ impl Append {
             figures["connecting_us"] = json!(outcome.connecting.as_micros() as u64);
         }
         if let Some(stages) = &stages {
-            figures["stages"] = stages.rows(outcome.latencies.mean_us()).into();
+            figures["stages"] = stages.rows(latencies.mean_us()).into();
         }
         Ok((figures, is_interrupted))
-    }
-
-    fn figures(&self, outcome: &Outcome, seconds: f64, cpu: f64, before: &Counters, after: &Counters) -> Value {
-        let frames = after.max_increase(before, |stats| stats.frames);
-        let mut figures = outcome.latencies.with_throughput(outcome.records, self.load.calls.size, seconds);
-        figures["mean_us"] = json!(outcome.latencies.mean_us());
-        figures["errors"] = json!(outcome.errors);
-        figures["elections"] = json!(after.max_increase(before, |stats| stats.elections));
-        figures["records_per_frame"] = json!(outcome.records as f64 / frames.max(1) as f64);
-        figures["clients_cpu_seconds_per_million_records"] = json!(per_million(cpu, outcome.records));
-        figures["nodes"] = after.to_json(before, outcome.records);
-        figures
     }
 
     fn text(&self, figures: &Value) -> String {
@@ -179,4 +179,14 @@ impl Append {
         }
         text
     }
+}
+
+/// Adds the clients' errors and processor time, and the work of the nodes, to `figures`.
+fn add_costs(figures: &mut Value, outcome: &Outcome, cpu_seconds: f64, before: &Counters, after: &Counters) {
+    let frames = after.max_increase(before, |stats| stats.frames);
+    figures["errors"] = json!(outcome.errors);
+    figures["elections"] = json!(after.max_increase(before, |stats| stats.elections));
+    figures["records_per_frame"] = json!(outcome.records as f64 / frames.max(1) as f64);
+    figures["clients_cpu_seconds_per_million_records"] = json!(per_million(cpu_seconds, outcome.records));
+    figures["nodes"] = after.to_json(before, outcome.records);
 }

@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use super::cluster::Target;
-use super::latencies::Latencies;
+use super::latencies::SharedLatencies;
 use super::{Calls, WARM_UP, join_all, number};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::{Global, context, out};
@@ -66,13 +66,6 @@ struct Span {
     end: Instant,
 }
 
-/// The results of one connection's appends.
-struct Answered {
-    latencies: Latencies,
-    /// Number of requests that were answered in the measured interval.
-    requests: u64,
-}
-
 impl Http {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on_load(global, self.connections + self.followers, async {
@@ -83,54 +76,58 @@ impl Http {
 
     async fn measure(&self, config: ClientConfig) -> CliResult<Value> {
         let address = leader_address(&Client::connect(config).await?).await?;
+        let sent = SharedLatencies::new()?;
+        let received = SharedLatencies::new()?;
         let mut followers = JoinSet::new();
         let epoch = Instant::now();
         let begin = epoch + WARM_UP + Duration::from_millis(u64::from(self.connections + self.followers));
         let span = Span { epoch, begin, end: begin + Duration::from_secs(self.seconds) };
 
-        for _ in 0..self.followers {
+        for number in 0..self.followers as usize {
             let events = follow(&address).await?;
-            followers.spawn(async move { measure_events(events, span).await });
+            followers.spawn(measure_events(events, number, span, received.clone()));
         }
         let mut appends = JoinSet::new();
         for number in 0..self.connections {
             let sender = connect(&address).await?;
-            appends.spawn(self.clone().append(sender, address.clone(), number, span));
+            appends.spawn(self.clone().append(sender, address.clone(), number, span, sent.clone()));
         }
 
-        let mut sent = Latencies::new()?;
-        let mut requests = 0;
-        for answered in join_all(appends).await? {
-            sent.add(&answered.latencies);
-            requests += answered.requests;
-        }
+        let mut requests = join_all(appends).await?.into_iter().sum();
         if let Some(rate) = self.rate {
             // Cap the count at the requests that `--rate` scheduled in the measured interval. Any
             // excess consists of delayed requests from the warm-up.
             requests = u64::min(requests, u64::from(rate) * self.seconds);
         }
 
-        let received = Latencies::sum(&join_all(followers).await?)?;
+        // Subscribers that fell behind took longer than the measured interval for its records.
+        let last_event = join_all(followers).await?.into_iter().fold(span.end, Instant::max);
+        let sent = sent.sum()?;
+        let received = received.sum()?;
+
         let records = requests * u64::from(self.calls.batch);
         let mut figures = sent.with_throughput(records, self.calls.size, self.seconds as f64);
         figures["mean_us"] = json!(sent.mean_us());
         figures["requests"] = json!(requests);
         if self.followers > 0 {
-            let mut events = json!({"events_per_second": received.count() as f64 / self.seconds as f64});
+            let seconds = (last_event - span.begin).as_secs_f64();
+            let mut events = json!({"events_per_second": received.count() as f64 / seconds});
             received.add_to(&mut events);
             figures["followers"] = events;
         }
         Ok(figures)
     }
 
+    /// Appends over one connection. Returns the number of answers in the measured interval.
     async fn append(
         self,
         mut sender: SendRequest<Full<Bytes>>,
         address: String,
         number: u32,
         span: Span,
-    ) -> CliResult<Answered> {
-        let mut answered = Answered { latencies: Latencies::new()?, requests: 0 };
+        latencies: SharedLatencies,
+    ) -> CliResult<u64> {
+        let mut answered = 0;
         for call in 0_u64.. {
             let due = self.rate.map(|rate| {
                 let nth = call * u64::from(self.connections) + u64::from(number);
@@ -155,11 +152,11 @@ impl Http {
 
             let now = Instant::now();
             let is_measured = (span.begin..span.end).contains(&now);
-            answered.requests += u64::from(is_measured);
+            answered += u64::from(is_measured);
             // With `--rate`, also record the latency of responses that arrive after the measured
             // interval. Otherwise a stall at its end would go unnoticed.
             if is_measured || (due.is_some() && now >= span.end) {
-                answered.latencies.record(now - at);
+                latencies.record(number as usize, now - at);
             }
         }
         Ok(answered)
@@ -233,14 +230,19 @@ async fn follow(address: &str) -> CliResult<Response<Incoming>> {
 }
 
 /// Reads server-sent events, and measures the time from each record's append request to the
-/// record's arrival at the subscriber.
-async fn measure_events(events: Response<Incoming>, span: Span) -> CliResult<Latencies> {
-    let mut latencies = Latencies::new()?;
+/// record's arrival at the subscriber. Returns the arrival time of the last measured record.
+async fn measure_events(
+    events: Response<Incoming>,
+    number: usize,
+    span: Span,
+    latencies: SharedLatencies,
+) -> CliResult<Instant> {
+    let mut last_arrival = span.begin;
     let mut body = events.into_body();
     let text = memmem::Finder::new("\"text\":\"");
     loop {
         let frame = tokio::time::timeout_at((span.end + LAST_EVENTS).into(), body.frame()).await;
-        let Ok(Some(frame)) = frame else { return Ok(latencies) };
+        let Ok(Some(frame)) = frame else { return Ok(last_arrival) };
         let Ok(data) = frame.map_err(lost)?.into_data() else { continue };
         let now = Instant::now();
         let now_us = u64::try_from((now - span.epoch).as_micros()).unwrap_or(u64::MAX);
@@ -249,7 +251,8 @@ async fn measure_events(events: Response<Incoming>, span: Span) -> CliResult<Lat
             let digits = data.get(at + 8..at + 8 + TIME_DIGITS).and_then(|digits| std::str::from_utf8(digits).ok());
             let Some(sent_us) = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()) else { continue };
             if (span.begin..span.end).contains(&(span.epoch + Duration::from_micros(sent_us))) {
-                latencies.record(Duration::from_micros(now_us.saturating_sub(sent_us)));
+                latencies.record(number, Duration::from_micros(now_us.saturating_sub(sent_us)));
+                last_arrival = now;
             }
         }
     }

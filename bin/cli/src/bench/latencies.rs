@@ -1,3 +1,4 @@
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
@@ -85,5 +86,32 @@ impl Latencies {
         for (key, quantile) in [("p50_us", 0.5), ("p99_us", 0.99), ("p999_us", 0.999), ("max_us", 1.0)] {
             figures[key] = json!(self.quantile_us(quantile));
         }
+    }
+}
+
+/// A few histograms into which many tasks record. With one for each of a thousand tasks, the page
+/// faults and cache misses of the benchmark itself would count as latency.
+#[derive(Debug, Clone)]
+pub(super) struct SharedLatencies(Arc<[Mutex<Latencies>]>);
+
+/// Enough histograms that the threads of a load rarely wait for each other.
+const SHARDS: usize = 16;
+
+impl SharedLatencies {
+    pub(super) fn new() -> CliResult<SharedLatencies> {
+        (0..SHARDS).map(|_| Latencies::new().map(Mutex::new)).collect::<CliResult<_>>().map(SharedLatencies)
+    }
+
+    /// Records a latency of the task with the number `task`.
+    pub(super) fn record(&self, task: usize, took: Duration) {
+        self.0[task % SHARDS].lock().unwrap_or_else(PoisonError::into_inner).record(took);
+    }
+
+    pub(super) fn sum(&self) -> CliResult<Latencies> {
+        let mut sum = Latencies::new()?;
+        for shard in self.0.iter() {
+            sum.add(&shard.lock().unwrap_or_else(PoisonError::into_inner));
+        }
+        Ok(sum)
     }
 }

@@ -8,11 +8,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use graven_net::client::{Appender, Batch, Client, ClientConfig};
 use graven_net::task;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::arrivals::Arrivals;
-use super::latencies::Latencies;
+use super::held_runtime::HeldRuntime;
+use super::latencies::{Latencies, SharedLatencies};
 use super::{Calls, WARM_UP};
 use crate::Global;
 use crate::error::{CliResult, Failure};
@@ -41,22 +43,26 @@ pub(super) struct Load {
 /// Benchmark clients that have been created but have not started to append.
 pub(super) struct Clients {
     load: Load,
-    pub(super) connections: Vec<Client>,
+    connections: Vec<Client>,
     /// The already opened appenders. Empty if each client opens its session only when the benchmark
     /// starts.
     appenders: Vec<Appender>,
+    payload: Arc<[u8]>,
+    latencies: SharedLatencies,
+    /// The runtime of clients that must not connect before the benchmark starts.
+    held: Option<HeldRuntime>,
 }
 
 /// A handle to the running client tasks, to stop them and collect their results.
 pub(super) struct Running {
     tasks: JoinSet<CliResult<Outcome>>,
     stop: Arc<AtomicBool>,
+    clients: Clients,
 }
 
-/// The results of all clients within the measured time.
+/// The results of one client or of all clients within the measured time.
+#[derive(Default)]
 pub(super) struct Outcome {
-    /// For each append, the time from its scheduled send time until its acknowledgement.
-    pub(super) latencies: Latencies,
     pub(super) records: u64,
     /// Number of append calls that were scheduled within the measured interval and were actually
     /// sent.
@@ -94,24 +100,38 @@ impl Load {
         for number in 0..self.clients {
             appenders.push(connections[number as usize % connections.len()].appender().await?);
         }
-        Ok(Clients { load: self.clone(), connections, appenders })
+        self.clients(connections, appenders, None)
     }
 
     /// Creates clients that are not connected yet. When the benchmark starts, they all connect and
     /// open their sessions at the same time.
     pub(super) fn unconnected(&self, config: &ClientConfig) -> CliResult<Clients> {
+        let held = HeldRuntime::new()?;
+        let entered = held.handle.enter();
         let connections = (0..self.connections()).map(|_| Client::lazy(config.clone())).collect::<Result<_, _>>()?;
-        Ok(Clients { load: self.clone(), connections, appenders: Vec::new() })
+        drop(entered);
+        self.clients(connections, Vec::new(), Some(held))
+    }
+
+    fn clients(
+        &self,
+        connections: Vec<Client>,
+        appenders: Vec<Appender>,
+        held: Option<HeldRuntime>,
+    ) -> CliResult<Clients> {
+        let payload = (0..self.calls.size).map(|_| rand::random::<u8>()).collect();
+        Ok(Clients { load: self.clone(), connections, appenders, payload, latencies: SharedLatencies::new()?, held })
     }
 }
 
 impl Clients {
     /// Starts the clients, which append until `end`. The time before `begin` is not measured.
-    pub(super) fn start(&mut self, begin: Instant, end: Instant) -> Running {
+    pub(super) fn start(mut self, begin: Instant, end: Instant) -> Running {
+        let runtime = self.held.as_ref().map_or_else(Handle::current, |held| held.handle.clone());
         let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         let mut calls = Vec::new();
-        for connection in self.connections.iter().cycle().take(self.load.clients as usize) {
+        for (number, connection) in (0..self.load.clients as usize).zip(self.connections.iter().cycle()) {
             let mut due = None;
             if self.load.rate.is_some() {
                 let (sender, receiver) = mpsc::channel(WAITING_CALLS);
@@ -119,31 +139,44 @@ impl Clients {
                 due = Some(receiver);
             }
 
-            let mut client =
-                Appending { load: self.load.clone(), begin, end, stop: Arc::clone(&stop), due, first_due: None };
+            let mut client = Appending {
+                load: self.load.clone(),
+                number,
+                payload: Arc::clone(&self.payload),
+                latencies: self.latencies.clone(),
+                begin,
+                end,
+                stop: Arc::clone(&stop),
+                due,
+                first_due: None,
+            };
             let connection = connection.clone();
             let appender = self.appenders.pop();
-            tasks.spawn(async move {
+            let run = async move {
                 if let Some(appender) = appender {
                     return client.run(appender).await;
                 }
                 client.first_due = Some(begin);
                 let mut outcome = match connection.appender().await {
                     Ok(appender) => client.run(appender).await?,
-                    Err(error) => Outcome::new()?.ended_by(error.into())?,
+                    Err(error) => Outcome::default().ended_by(error.into())?,
                 };
                 if outcome.connecting.is_zero() {
                     outcome.connecting = begin.elapsed();
                 }
                 Ok(outcome)
-            });
+            };
+            tasks.spawn_on(run, &runtime);
+        }
+        if let Some(held) = &self.held {
+            held.release();
         }
 
         if let Some(rate) = self.load.rate {
             let schedule = Schedule { rate, begin, end, stop: Arc::clone(&stop) };
             task::spawn_blocking(move || schedule.run(&calls));
         }
-        Running { tasks, stop }
+        Running { tasks, stop, clients: self }
     }
 }
 
@@ -152,8 +185,10 @@ impl Running {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    pub(super) async fn finish(mut self, global: &Global) -> CliResult<Outcome> {
-        let mut total = Outcome::new()?;
+    /// Waits for the clients. Also returns each append's time from its scheduled send time until
+    /// its acknowledgement.
+    pub(super) async fn finish(mut self, global: &Global) -> CliResult<(Outcome, Latencies)> {
+        let mut total = Outcome::default();
         while let Some(outcome) = self.tasks.join_next().await {
             let outcome = outcome.map_err(Failure::internal)??;
             total.records += outcome.records;
@@ -161,12 +196,11 @@ impl Running {
             total.connecting = total.connecting.max(outcome.connecting);
             total.errors += outcome.errors;
             total.first_error = total.first_error.or(outcome.first_error);
-            total.latencies.add(&outcome.latencies);
         }
         if let Some(error) = &total.first_error {
             note(global, format_args!("{} clients ended early: {error}", total.errors));
         }
-        Ok(total)
+        Ok((total, self.clients.latencies.sum()?))
     }
 }
 
@@ -186,7 +220,7 @@ pub(super) async fn under_load<T>(
 ) -> CliResult<(T, Latencies)> {
     let rate = records_per_second.map(|rate| rate.div_ceil(u64::from(RATED_BATCH)));
     let calls = Calls { size: RECORD_BYTES, batch: if rate.is_some() { RATED_BATCH } else { BULK_BATCH } };
-    let mut clients = Load { clients: 8, connections: 2, in_flight: 4, calls, rate }.connect(config).await?;
+    let clients = Load { clients: 8, connections: 2, in_flight: 4, calls, rate }.connect(config).await?;
     let begin = Instant::now();
     let mut running = clients.start(begin, begin + Duration::from_secs(86_400));
     let result = tokio::select! {
@@ -198,7 +232,8 @@ pub(super) async fn under_load<T>(
         }
     };
     running.stop();
-    Ok((result, running.finish(global).await?.latencies))
+    let (_, latencies) = running.finish(global).await?;
+    Ok((result, latencies))
 }
 
 /// With `--rate`: how many scheduled appends may queue up for one client. When a queue is full, the
@@ -246,6 +281,9 @@ impl Schedule {
 
 struct Appending {
     load: Load,
+    number: usize,
+    payload: Arc<[u8]>,
+    latencies: SharedLatencies,
     begin: Instant,
     end: Instant,
     stop: Arc<AtomicBool>,
@@ -282,15 +320,15 @@ impl Appending {
         // With `--rate`, also record the latency of acknowledgements that arrive after the measured
         // interval. Otherwise a stall at its end would go unnoticed.
         if is_measured || (self.due.is_some() && now >= self.end) {
-            outcome.latencies.record(now - sent);
+            self.latencies.record(self.number, now - sent);
         }
     }
 
     async fn run(mut self, mut appender: Appender) -> CliResult<Outcome> {
-        let mut outcome = Outcome::new()?;
-        let Calls { size, batch } = self.load.calls;
+        let mut outcome = Outcome::default();
+        let batch = self.load.calls.batch;
         let in_flight = self.load.in_flight as usize;
-        let payload: Vec<u8> = (0..size).map(|_| rand::random()).collect();
+        let payload = Arc::clone(&self.payload);
 
         let mut sent_at = VecDeque::new();
         let mut is_sending = true;
@@ -305,7 +343,7 @@ impl Appending {
 
                     let mut records = Batch::new();
                     for _ in 0..batch {
-                        records.push(&payload).map_err(|error| Failure::usage(format!("--size times --batch: {error}")))?;
+                        records.push(&payload[..]).map_err(|error| Failure::usage(format!("--size times --batch: {error}")))?;
                     }
                     sent_at.push_back(at);
                     outcome.sent_calls += u64::from(at >= self.begin);
@@ -331,11 +369,6 @@ impl Appending {
 }
 
 impl Outcome {
-    fn new() -> CliResult<Outcome> {
-        let latencies = Latencies::new()?;
-        Ok(Outcome { latencies, records: 0, sent_calls: 0, connecting: Duration::ZERO, errors: 0, first_error: None })
-    }
-
     /// Counts an error that ended a client. An error in the configuration or the credentials ends
     /// the whole benchmark.
     fn ended_by(mut self, failure: Failure) -> CliResult<Outcome> {

@@ -17,6 +17,7 @@ mod cluster;
 mod failover;
 mod floor;
 mod fsync;
+mod held_runtime;
 mod http;
 mod latencies;
 mod load;
