@@ -176,27 +176,36 @@ pub(crate) fn without_s3_client(level: LevelFilter) -> Targets {
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
+    hangup: Option<Signal>,
 }
 
 impl Signals {
     /// Installs handlers for both signals. Must be called inside a runtime.
     pub(crate) fn install() -> CliResult<Signals> {
-        Ok(Signals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
+        let interrupt = listen(SignalKind::interrupt())?;
+        Ok(Signals { interrupt, terminate: listen(SignalKind::terminate())?, hangup: None })
+    }
+
+    /// Like [`Signals::install`], but also catches SIGHUP, except under `nohup`. A command with
+    /// temporary files can then remove them when its terminal closes.
+    pub(crate) fn install_with_hangup() -> CliResult<Signals> {
+        Ok(Signals { hangup: hangup()?, ..Signals::install()? })
     }
 
     pub(crate) async fn recv(&mut self) {
         self.next().await;
     }
 
-    /// Waits for SIGINT or SIGTERM, and returns which one arrived.
+    /// Waits for one of the signals, and returns which one arrived.
     pub(crate) async fn next(&mut self) -> rustix::process::Signal {
         tokio::select! {
             _ = self.interrupt.recv() => rustix::process::Signal::INT,
             _ = self.terminate.recv() => rustix::process::Signal::TERM,
+            () = next_hangup(&mut self.hangup) => rustix::process::Signal::HUP,
         }
     }
 
-    /// Runs `work`. If SIGINT or SIGTERM arrives first, cancels `work` and fails with
+    /// Runs `work`. If one of the signals arrives first, cancels `work` and fails with
     /// [`Failure::interrupted`].
     pub(crate) async fn interrupt<T>(&mut self, work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
         tokio::select! {
@@ -209,6 +218,26 @@ impl Signals {
 /// Installs a handler for a signal. Must be called inside a runtime.
 pub(crate) fn listen(kind: SignalKind) -> CliResult<Signal> {
     signal(kind).map_err(|error| Failure::internal(format!("cannot listen for signals: {error}")))
+}
+
+/// Catches SIGHUP, unless this process was started with SIGHUP ignored.
+pub(crate) fn hangup() -> CliResult<Option<Signal>> {
+    if ignores(rustix::process::Signal::HUP) { Ok(None) } else { listen(SignalKind::hangup()).map(Some) }
+}
+
+pub(crate) async fn next_hangup(hangup: &mut Option<Signal>) {
+    match hangup {
+        Some(hangup) => drop(hangup.recv().await),
+        None => std::future::pending().await,
+    }
+}
+
+/// Whether this process ignores a signal. `false` without `/proc`.
+fn ignores(signal: rustix::process::Signal) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    mask >> (signal.as_raw() - 1) & 1 == 1
 }
 
 pub(crate) fn unknown_node(name: &str, known: &[String]) -> Failure {

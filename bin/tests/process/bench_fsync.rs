@@ -130,15 +130,19 @@ fn fsync_says_plainly_that_memory_is_no_disk() {
 
 #[test]
 fn fsync_that_is_interrupted_cleans_up() {
-    let temp = tempdir().expect("a directory");
-    let dir = temp.path().to_str().expect("UTF-8");
-    let mut command = graven();
-    command.args(["bench", "fsync", "--dir", dir, "--size", "8M", "--full", "--seconds", "60"]);
-    let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("starts");
-    wait_for("its files", || (!is_empty(temp.path())).then_some(()));
-    signal(i32::try_from(child.id()).expect("a process id"), Signal::INT);
-    assert_eq!(wait_for_exit(&mut child, PATIENCE).code(), Some(3));
-    assert!(is_empty(temp.path()), "nothing stays behind");
+    for kind in [Signal::INT, Signal::HUP] {
+        let temp = tempdir().expect("a directory");
+        let dir = temp.path().to_str().expect("UTF-8");
+        let mut command = graven();
+        command.args(["bench", "fsync", "--dir", dir, "--size", "8M", "--full", "--seconds", "60"]);
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("starts");
+        wait_for("its files", || (!is_empty(temp.path())).then_some(()));
+
+        signal(i32::try_from(child.id()).expect("a process id"), kind);
+
+        assert_eq!(wait_for_exit(&mut child, PATIENCE).code(), Some(3), "{kind:?}");
+        assert!(is_empty(temp.path()), "nothing stays behind after {kind:?}");
+    }
 }
 
 #[test]

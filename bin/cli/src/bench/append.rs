@@ -51,7 +51,7 @@ enum Start {
 impl Append {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on_load(global, self.load.connections(), async {
-            let mut signals = Signals::install()?;
+            let mut signals = Signals::install_with_hangup()?;
             let mut runs = Vec::new();
             let measured = self.target.run(global, async |config| {
                 let mut is_interrupted = false;

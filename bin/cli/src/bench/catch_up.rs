@@ -54,7 +54,7 @@ const POLL_EVERY: Duration = Duration::from_millis(10);
 impl CatchUp {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on(global, async {
-            let mut signals = Signals::install()?;
+            let mut signals = Signals::install_with_hangup()?;
             let measured = on_temporary_cluster(global, async |config, cluster| {
                 signals.interrupt(self.measure(&config, cluster, global)).await
             });

@@ -46,7 +46,7 @@ struct FirstAck {
 impl Failover {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on_load(global, self.restart.unwrap_or(1), async {
-            let mut signals = Signals::install()?;
+            let mut signals = Signals::install_with_hangup()?;
             let mut gaps = Vec::new();
             let mut elections = 0;
             for _ in 0..self.runs {

@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use super::cluster::Target;
 use super::latencies::SharedLatencies;
 use super::{Calls, WARM_UP, join_all, number};
+use crate::context::Signals;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::{Global, context, out};
 
@@ -69,7 +70,9 @@ struct Span {
 impl Http {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on_load(global, self.connections + self.followers, async {
-            let figures = self.target.run(global, async |config| self.measure(config).await).await?;
+            let mut signals = Signals::install_with_hangup()?;
+            let measured = self.target.run(global, async |config| signals.interrupt(self.measure(config)).await);
+            let figures = measured.await?;
             out::print_result(global, &figures, || self.text(&figures))
         })
     }

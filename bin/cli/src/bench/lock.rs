@@ -40,7 +40,7 @@ const PARKED: Duration = Duration::from_millis(5);
 impl Lock {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on(global, async {
-            let mut signals = Signals::install()?;
+            let mut signals = Signals::install_with_hangup()?;
             let measured = self.target.run(global, async |config| signals.interrupt(self.measure(config)).await);
             let figures = measured.await?;
             out::print_result(global, &figures, || self.text(&figures))

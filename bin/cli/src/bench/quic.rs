@@ -82,7 +82,7 @@ struct Figures {
 impl Quic {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on_load(global, 1, async {
-            let mut signals = Signals::install()?;
+            let mut signals = Signals::install_with_hangup()?;
             let scratch = Scratch::create(&std::env::temp_dir())?;
             let measured = signals.interrupt(self.measure(&scratch.path)).await?;
             let rows: Vec<Value> = measured.iter().map(|rounds| to_json(rounds, self.bytes)).collect();

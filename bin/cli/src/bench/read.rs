@@ -64,7 +64,7 @@ impl Read {
             return Err(Failure::usage(format!("with --rate a record has at least {STAMP_BYTES} bytes")));
         }
         context::block_on_load(global, self.connections(), async {
-            let mut signals = Signals::install()?;
+            let mut signals = Signals::install_with_hangup()?;
             let measured = self.target.run(global, async |config| signals.interrupt(self.measure(config)).await);
             let figures = measured.await?;
             out::print_result(global, &figures, || self.text(&figures))

@@ -39,7 +39,7 @@ const TURNS: u32 = 4;
 impl Stream {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on(global, async {
-            let mut signals = Signals::install()?;
+            let mut signals = Signals::install_with_hangup()?;
             let measured = self.target.run(global, async |config| signals.interrupt(self.measure(config)).await);
             let figures = measured.await?;
             out::print_result(global, &figures, || text(&figures))

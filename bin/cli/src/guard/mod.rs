@@ -39,7 +39,7 @@ pub(crate) use watch::Guard;
 pub(crate) use work::{GuardedCommands, WorkGuard, end_groups};
 
 use super::Global;
-use super::context::Signals;
+use super::context::{self, Signals};
 use super::error::{CliResult, ErrorCode, Failure};
 
 /// Runs `command` until the command exits or the session ends. Returns the command's exit status.
@@ -55,7 +55,7 @@ pub(crate) async fn run(
     signals: &mut Signals,
 ) -> CliResult<ExitCode> {
     let failed = |cause: std::io::Error| Failure::internal(format!("cannot start a process: {cause}"));
-    let mut hangup = signals::hangup()?;
+    let mut hangup = context::hangup()?;
     let (socket, for_guard) = UnixStream::pair().map_err(failed)?;
 
     // This process adopts orphaned descendants until the guard process reports the command's
@@ -86,7 +86,7 @@ pub(crate) async fn run(
                 continue;
             }
             signal = signals.next() => signal,
-            () = signals::next_hangup(&mut hangup) => Signal::HUP,
+            () = context::next_hangup(&mut hangup) => Signal::HUP,
         };
         let is_from_terminal = [Signal::INT, Signal::HUP].contains(&signal) && signals::is_in_foreground();
         let _ = link.send(Notice::Got(signal, if is_from_terminal { Sent::ByTerminal } else { Sent::Unknown }));

@@ -5,7 +5,7 @@ use std::fs;
 use rustix::process::Signal;
 use tokio::signal::unix::{Signal as Stream, SignalKind};
 
-use super::super::context::listen;
+use super::super::context::{hangup, listen, next_hangup};
 use super::super::error::CliResult;
 
 /// Catches the signals that ask a process to end.
@@ -50,26 +50,6 @@ impl CaughtSignals {
             _ => std::future::pending().await,
         }
     }
-}
-
-/// Catches SIGHUP, unless this process was started with SIGHUP ignored.
-pub(super) fn hangup() -> CliResult<Option<Stream>> {
-    if ignores(Signal::HUP) { Ok(None) } else { listen(SignalKind::hangup()).map(Some) }
-}
-
-pub(super) async fn next_hangup(hangup: &mut Option<Stream>) {
-    match hangup {
-        Some(hangup) => drop(hangup.recv().await),
-        None => std::future::pending().await,
-    }
-}
-
-/// Whether this process ignores a signal. `false` without `/proc`.
-fn ignores(signal: Signal) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    mask >> (signal.as_raw() - 1) & 1 == 1
 }
 
 /// Whether this process is in the foreground of a terminal. If so, the terminal sends this process

@@ -58,7 +58,7 @@ impl Floor {
         // The client runs on one thread: it shares the machine with three node processes, so more
         // threads would not help.
         let figures = block_on_this_thread(global, async {
-            let mut signals = Signals::install()?;
+            let mut signals = Signals::install_with_hangup()?;
             let scratch = Scratch::create_here()?;
             let mut nodes = Vec::new();
             let figures = signals.interrupt(self.measure(&mut nodes, &scratch.path)).await;

@@ -107,7 +107,7 @@ impl Fsync {
             if !self.dir.is_dir() {
                 return Err(Failure::usage(format!("--dir {}: there is no such directory", self.dir.display())));
             }
-            let mut signals = Signals::install()?;
+            let mut signals = Signals::install_with_hangup()?;
             let scratch = Scratch::create(&self.dir)?;
             let stop = Stop::default();
             let session = Session::new(self, scratch.path.clone(), stop.clone(), global)?;

@@ -142,7 +142,7 @@ async fn measure(
     warnings: &mut Vec<String>,
     global: &Global,
 ) -> CliResult<Outputs> {
-    let mut signals = Signals::install()?;
+    let mut signals = Signals::install_with_hangup()?;
     let mut commands: Vec<&'static str> = Vec::new();
     for command in rows.iter().flat_map(|row| row.limit_commands().chain([row.command])) {
         if !commands.contains(&command) {
