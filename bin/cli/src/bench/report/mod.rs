@@ -19,7 +19,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use self::rows::{Limit, ROWS, Row};
+use self::rows::{DISK, Limit, ROWS, Row};
 use crate::context::Signals;
 use crate::error::{CliResult, Failure};
 use crate::out::note;
@@ -57,7 +57,7 @@ impl Figure {
         let limit = match row.limit {
             Limit::None => None,
             Limit::Fixed(_, limit) => Some(limit()),
-            Limit::Measured(_, parts) => parts.iter().map(|(command, of)| found.get(command).and_then(of)).sum(),
+            Limit::Measured(_, command, limit) => found.get(command).and_then(limit),
         };
         Figure {
             row,
@@ -144,10 +144,13 @@ async fn measure(
 ) -> CliResult<Outputs> {
     let mut signals = Signals::install_with_hangup()?;
     let mut commands: Vec<&'static str> = Vec::new();
-    for command in rows.iter().flat_map(|row| row.limit_commands().chain([row.command])) {
+    for command in rows.iter().flat_map(|row| row.limit_command().into_iter().chain([row.command])) {
         if !commands.contains(&command) {
             commands.push(command);
         }
+    }
+    if report.only.is_empty() {
+        commands.push(DISK);
     }
 
     let rounds = if report.quick { 1 } else { 3 };
@@ -167,6 +170,8 @@ async fn measure(
                 }
             }
         }
+        // A figure and its limit take turns in going first.
+        commands.reverse();
     }
 
     found.retain(|_, runs| runs.len() == rounds);
@@ -229,8 +234,8 @@ mod tests {
         let disk =
             json!({ "raw": [{ "batch_bytes": 512, "p50_us": 100, "p99_us": 200, "p999_us": 300, "max_us": 400 }] });
         let found = Outputs::from([
-            (rows::DISK, disk),
-            (rows::QUIC, json!({ "settings": [{ "p50_us": 50 }] })),
+            (DISK, disk),
+            (rows::ONE_APPEND, json!({ "p50_us": 200 })),
             (ROWS[0].command, json!({ "p50_us": 800 })),
             (ROWS[1].command, json!({ "records_per_second": 0.0 })),
         ]);
@@ -240,7 +245,7 @@ mod tests {
 
         let page = page::write(&report, &figures, &found, &["it is busy".to_owned()]).expect("written");
         let page = std::fs::read_to_string(page).expect("a page");
-        assert_eq!(page.matches("| failed | failed: ").count(), 2, "{page}");
+        assert!(page.contains("| failed | failed: ") && page.contains("| failed | - |"), "{page}");
         assert!(page.contains("| 0.25 |") && page.contains("Warning: it is busy."), "{page}");
         assert!(page.contains("(disk.svg)") && dir.path.join("disk.svg").exists(), "{page}");
     }

@@ -70,7 +70,7 @@ fn line(figure: &Figure) -> String {
     let show = |value: Option<f64>| value.map_or("failed".to_owned(), |value| figure.row.unit.show(value));
     let beside = match figure.row.limit {
         Limit::None => "-".to_owned(),
-        Limit::Fixed(what, _) | Limit::Measured(what, _) => {
+        Limit::Fixed(what, _) | Limit::Measured(what, ..) => {
             format!("{}: {what}", show(figure.limit))
         }
     };

@@ -24,22 +24,19 @@ pub(super) enum Unit {
 
 /// The best possible result on this machine, with which a row's measured result is compared.
 pub(super) enum Limit {
-    /// No best possible value is known for this benchmark.
+    /// No best possible value can be measured under this benchmark's load.
     None,
     /// A fixed limit: its description, and a function that derives its value from the default
     /// configuration.
     Fixed(&'static str, fn() -> f64),
-    /// A best possible result that is measured: its description, and the benchmarks that measure
-    /// its parts. The parts are added up, such as a round trip plus a disk sync.
-    Measured(&'static str, &'static [Part]),
+    /// A best possible result that is measured: its description, the arguments of `graven bench`,
+    /// and a function that extracts the result from the JSON output.
+    Measured(&'static str, &'static str, fn(&Value) -> Option<f64>),
 }
 
-/// The arguments of a `graven bench` command, and a function that extracts one number from its JSON
-/// output.
-type Part = (&'static str, fn(&Value) -> Option<f64>);
-
+/// The measurement for the chart of the disk.
 pub(super) const DISK: &str = "fsync --writers 3 --size 192M --seconds 0.5";
-pub(super) const QUIC: &str = "quic --mtu 65000 --window 1M --rounds 1";
+const QUIC: &str = "quic --mtu 65000 --window 1M --rounds 1";
 
 /// The number at a JSON pointer. `None` if it is missing or 0, which no valid measurement gives.
 pub(super) fn number(found: &Value, pointer: &str) -> Option<f64> {
@@ -58,27 +55,16 @@ fn megabytes(found: &Value) -> Option<f64> {
     number(found, "/mb_per_second")
 }
 
-/// Extracts the median sync latency of the smallest batch from the output of `graven bench fsync`.
-const SYNC: fn(&Value) -> Option<f64> = |found| number(found, "/raw/0/p50_us");
-const SYNC_P99: fn(&Value) -> Option<f64> = |found| number(found, "/raw/0/p99_us");
+/// One append at a time through the whole chain of processes. A sum of separate loops of round
+/// trips and syncs would be too low, because threads in such loops never fall asleep.
+pub(super) const ONE_APPEND: &str = "floor --batch 1 --in-flight 1 --seconds TIME";
 
-/// The lower bound of append latency: a round trip from client to leader, a round trip from leader
-/// to follower, and one sync.
-const APPEND: Limit = Limit::Measured(
-    "2 QUIC round trips and a sync, three writers on the disk",
-    &[(QUIC, |found| Some(2.0 * number(found, "/settings/0/p50_us")?)), (DISK, SYNC)],
-);
 /// The lower bound of the time from an append to its arrival at a subscriber. It equals the lower
 /// bound of append latency, because the leader sends the record to subscribers and the
 /// acknowledgement to the client at the same time.
-const ARRIVAL: Limit = Limit::Measured(
-    "the same: a record goes to the subscriber while the acknowledgement returns",
-    &[(QUIC, |found| Some(2.0 * number(found, "/settings/0/p50_us")?)), (DISK, SYNC)],
-);
-const ARRIVAL_P99: Limit = Limit::Measured(
-    "the same of p99",
-    &[(QUIC, |found| Some(2.0 * number(found, "/settings/0/p99_us")?)), (DISK, SYNC_P99)],
-);
+const ARRIVAL: Limit =
+    Limit::Measured("the acknowledgement of a lone append without Raft and without subscribers", ONE_APPEND, p50);
+const ARRIVAL_P99: Limit = Limit::Measured("the same of p99", ONE_APPEND, |found| number(found, "/p99_us"));
 
 const FLOOR: &str = "the same bytes through QUIC and three logs, without Raft";
 
@@ -89,49 +75,57 @@ pub(super) const ROWS: &[Row] = &[
         command: "append --dev --clients 1 --connections 1 --in-flight 1 --batch 1 --seconds TIME",
         unit: Unit::Micros,
         figure: p50,
-        limit: APPEND,
+        limit: Limit::Measured(FLOOR, ONE_APPEND, p50),
     },
+    Row {
+        what: "one client, 64 appends in flight",
+        command: "append --dev --clients 1 --connections 1 --in-flight 64 --batch 1 --seconds TIME",
+        unit: Unit::Records,
+        figure: records,
+        limit: Limit::Measured(FLOOR, "floor --batch 1 --in-flight 64 --seconds TIME", records),
+    },
+    // The floor has one connection and answers many appends at once, so it is no limit for a crowd.
     Row {
         what: "64 clients on 4 connections, one append in flight each",
         command: "append --dev --clients 64 --connections 4 --in-flight 1 --batch 1 --seconds TIME",
         unit: Unit::Records,
         figure: records,
-        limit: Limit::Measured(FLOOR, &[("floor --batch 1 --in-flight 64 --seconds TIME", records)]),
+        limit: Limit::None,
     },
     Row {
         what: "256 clients on 4 connections, one append in flight each",
         command: "append --dev --clients 256 --connections 4 --in-flight 1 --batch 1 --seconds TIME",
         unit: Unit::Records,
         figure: records,
-        limit: Limit::Measured(FLOOR, &[("floor --batch 1 --in-flight 256 --seconds TIME", records)]),
+        limit: Limit::None,
     },
     Row {
         what: "256 clients on 256 connections, one append in flight each",
         command: "append --dev --clients 256 --connections 256 --in-flight 1 --batch 1 --seconds TIME",
         unit: Unit::Records,
         figure: records,
-        limit: Limit::Measured(FLOOR, &[("floor --batch 1 --in-flight 256 --seconds TIME", records)]),
+        limit: Limit::None,
     },
     Row {
         what: "bulk, 1,000 records a call",
         command: "append --dev --clients 4 --connections 4 --in-flight 4 --batch 1000 --seconds TIME",
         unit: Unit::Megabytes,
         figure: megabytes,
-        limit: Limit::Measured(FLOOR, &[("floor --batch 1000 --seconds TIME", megabytes)]),
+        limit: Limit::Measured(FLOOR, "floor --batch 1000 --seconds TIME", megabytes),
     },
     Row {
         what: "bulk, 16 records of 16 KiB a call",
         command: "append --dev --clients 4 --connections 4 --in-flight 4 --size 16K --batch 16 --seconds TIME",
         unit: Unit::Megabytes,
         figure: megabytes,
-        limit: Limit::Measured(FLOOR, &[("floor --size 16K --batch 16 --seconds TIME", megabytes)]),
+        limit: Limit::Measured(FLOOR, "floor --size 16K --batch 16 --seconds TIME", megabytes),
     },
     Row {
         what: "a subscriber catches up with 1,000,000 records",
         command: "read --dev --subscribers 1 --records 1000000",
         unit: Unit::Megabytes,
         figure: megabytes,
-        limit: Limit::Measured("QUIC alone", &[(QUIC, |found| number(found, "/settings/0/receive_mb_per_second"))]),
+        limit: Limit::Measured("QUIC alone", QUIC, |found| number(found, "/settings/0/receive_mb_per_second")),
     },
     Row {
         what: "100 subscribers follow 4,000 records/s: p50 from append to arrival",
@@ -162,11 +156,18 @@ pub(super) const ROWS: &[Row] = &[
         limit: ARRIVAL_P99,
     },
     Row {
+        what: "a follower catches up without load",
+        command: "catch-up --missed MISSED --rate 0",
+        unit: Unit::Megabytes,
+        figure: megabytes,
+        limit: Limit::Measured("QUIC alone", QUIC, |found| number(found, "/settings/0/send_mb_per_second")),
+    },
+    Row {
         what: "a follower catches up, beside 20,000 records/s",
         command: "catch-up --missed MISSED --rate 20000",
         unit: Unit::Megabytes,
         figure: megabytes,
-        limit: Limit::Measured("QUIC alone", &[(QUIC, |found| number(found, "/settings/0/send_mb_per_second"))]),
+        limit: Limit::None,
     },
     Row {
         what: "leader killed under load: time to the next acknowledgement",
@@ -197,13 +198,12 @@ fn largest_node(found: &Value) -> Option<f64> {
 }
 
 impl Row {
-    /// The `graven bench` commands that measure the best possible value for this row.
-    pub(super) fn limit_commands(&self) -> impl Iterator<Item = &'static str> {
-        let parts = match self.limit {
-            Limit::Measured(_, parts) => parts,
-            _ => &[],
-        };
-        parts.iter().map(|(command, _)| *command)
+    /// The `graven bench` command that measures the best possible value for this row.
+    pub(super) fn limit_command(&self) -> Option<&'static str> {
+        match self.limit {
+            Limit::Measured(_, command, _) => Some(command),
+            Limit::None | Limit::Fixed(..) => None,
+        }
     }
 }
 
