@@ -3,29 +3,36 @@
 import http.client
 import json
 import os
+import signal
 import statistics
 import time
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any
 
-from bench import PATIENCE_S, Bench, Cluster, callers, output
+from bench import PATIENCE_S, Bench, Cluster, callers, checked, finish, in_turn, output, started
 from figures import Failed, Figures, Row
 from peers import Peers
 
 BULK = "append --clients 4 --connections 4 --batch 1000"
+PIPELINED = "append --clients 1 --connections 1 --in-flight 64 --batch 1"
+# The load beside a follower that catches up, in the calls that `graven bench catch-up` makes.
+CATCH_UP_RATE, CATCH_UP_BATCH = 20_000, 16
 # The shortest election timeout by default.
 ELECTION_MS = 150
 LIMIT_ROWS = [
     Row("one caller, p50", "us", "one", "one limit"),
-    Row("64 callers on four connections", "records/s", "many", "many limit"),
+    Row("one caller with 64 appends in flight", "records/s", "pipelined", "pipelined limit"),
+    Row("64 callers on four connections", "records/s", "many"),
     Row("bulk, 1,000 records a call", "MB/s", "bulk", "bulk limit"),
     Row("a subscriber catches up", "MB/s", "read", "quic"),
     Row("a follower catches up without load", "MB/s", "idle catch up", "copy"),
-    Row("the same beside 20,000 records/s", "MB/s", "catch up", "copy"),
+    Row("the same beside 20,000 records/s", "MB/s", "catch up", "copy under load"),
     Row("from a killed leader to the next append", "ms", "failover", "election"),
 ]
 # The figures of the README.
-HEADLINE_ROWS = [row for row in LIMIT_ROWS if "catch up" not in row.figure]
+HEADLINE_ROWS = [row for row in LIMIT_ROWS if row.figure in ("one", "many", "bulk", "read", "failover")]
 
 
 def new_file_mb_per_second(bench: Bench) -> float:
@@ -42,27 +49,64 @@ def new_file_mb_per_second(bench: Bench) -> float:
         return file.tell() / 1e6 / (time.monotonic() - begun)
 
 
+def quic_mb_per_second(bench: Bench) -> float:
+    quic = bench.measure(f"quic --mtu 65000 --window 1M --rounds 1 --seconds 0.3 --bytes {bench.size(256, 4)}M")
+    return float(quic["settings"][0]["receive_mb_per_second"])
+
+
+def copy_mb_per_second(bench: Bench) -> float:
+    """The limit of a follower that catches up."""
+    return min(new_file_mb_per_second(bench), quic_mb_per_second(bench))
+
+
+@contextmanager
+def load_on_two_nodes(bench: Bench, rate: int) -> Iterator[None]:
+    """Appends `rate` records a second to a cluster that lacks a follower."""
+    with bench.cluster() as cluster:
+        os.kill(cluster.pids[2], signal.SIGSTOP)
+        cluster.running.callback(os.kill, cluster.pids[2], signal.SIGCONT)
+
+        load = f"bench append --json --batch {CATCH_UP_BATCH} --rate {rate // CATCH_UP_BATCH} --seconds {PATIENCE_S}"
+        with started(cluster.command(load)) as appending:
+            cluster.run(f"read --node n1 --follow --count {rate} --format none")
+            yield
+            appending.send_signal(signal.SIGINT)
+            checked(finish(appending))
+
+
 def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
-    def take(name: str, arguments: str, key: str) -> None:
-        figures.take(name, lambda: bench.measure(arguments)[key])
+    def figure(arguments: str, key: str) -> Callable[[], float]:
+        return lambda: float(bench.measure(arguments)[key])
+
+    def copy_under_load() -> float:
+        with load_on_two_nodes(bench, rate):
+            return copy_mb_per_second(bench)
 
     seconds = f"--seconds {bench.size(2)}"
-    for _round in range(bench.rounds):
-        with figures.attempt("quic", "one limit", "copy"):
-            quic = bench.measure(f"quic --mtu 65000 --window 1M --rounds 1 --seconds 0.3 --bytes {bench.size(256, 4)}M")
-            figures.add("quic", quic["settings"][0]["receive_mb_per_second"])
-            disk = bench.measure("fsync --writers 3 --size 24M --seconds 0.2")
-            figures.add("one limit", 2 * quic["settings"][0]["p50_us"] + disk["raw"][0]["p50_us"])
-            figures.add("copy", min(new_file_mb_per_second(bench), quic["settings"][0]["receive_mb_per_second"]))
-        take("one", f"{callers(1, 1)} --dev --seconds 1", "p50_us")
-        take("many limit", f"floor --batch 1 --in-flight 64 {seconds}", "records_per_second")
-        take("many", f"{callers(64, 4)} --dev {seconds}", "records_per_second")
-        take("bulk limit", f"floor --batch 1000 {seconds}", "mb_per_second")
-        take("bulk", f"{BULK} --dev {seconds}", "mb_per_second")
-        take("read", f"read --dev --records {bench.size(1_000_000, 10_000)}", "mb_per_second")
-        take("idle catch up", f"catch-up --missed {bench.size(512, 16)}M --rate 0", "mb_per_second")
-    take("catch up", f"catch-up --missed {bench.size(256, 16)}M --rate {bench.size(20_000, 500)}", "mb_per_second")
-    take("failover", f"failover --runs {bench.rounds}", "median_ms")
+    catch_up = f"catch-up --missed {bench.size(512, 16)}M --rate"
+    rate = bench.size(CATCH_UP_RATE, 500)
+    measurements: dict[str, Callable[[], float]] = {
+        "one": figure(f"{callers(1, 1)} --dev {seconds}", "p50_us"),
+        "one limit": figure(f"floor --batch 1 --in-flight 1 {seconds}", "p50_us"),
+        "pipelined": figure(f"{PIPELINED} --dev {seconds}", "records_per_second"),
+        "pipelined limit": figure(f"floor --batch 1 --in-flight 64 {seconds}", "records_per_second"),
+        "many": figure(f"{callers(64, 4)} --dev {seconds}", "records_per_second"),
+        "bulk": figure(f"{BULK} --dev {seconds}", "mb_per_second"),
+        "bulk limit": figure(f"floor --batch 1000 {seconds}", "mb_per_second"),
+        "read": figure(f"read --dev --records {bench.size(1_000_000, 10_000)}", "mb_per_second"),
+        "quic": partial(quic_mb_per_second, bench),
+        "idle catch up": figure(f"{catch_up} 0", "mb_per_second"),
+        "copy": partial(copy_mb_per_second, bench),
+        "catch up": figure(f"{catch_up} {rate}", "mb_per_second"),
+        "copy under load": copy_under_load,
+    }
+
+    for number in range(bench.rounds):
+        for row in LIMIT_ROWS:
+            for name in in_turn(number, [row.figure, row.reference or ""]):
+                if name in measurements:
+                    figures.take(name, measurements[name])
+    figures.take("failover", figure(f"failover --runs {bench.rounds}", "median_ms"))
     figures.add("election", ELECTION_MS)
 
 
@@ -94,9 +138,10 @@ def measure_features(bench: Bench, _: Peers, figures: Figures) -> None:
                 workers(bench, cluster, figures, "to", "--to out", 1, "--at-once 8 --batch 100")
             with figures.attempt("ordered", "without ordered"):
                 workers(bench, cluster, figures, "ordered", "--ordered", 256, "--at-once 32 --batch 50")
-            for _round in range(bench.rounds):
-                figures.take("library", lambda: cluster.measure(f"{callers(64, 64)} {seconds}")["records_per_second"])
-                figures.take("http", lambda: cluster.measure(f"http --batch 1 {seconds}")["records_per_second"])
+            for number in range(bench.rounds):
+                for name, load in in_turn(number, [("library", callers(64, 64)), ("http", "http --batch 1")]):
+                    with figures.attempt(name):
+                        figures.add(name, cluster.measure(f"{load} {seconds}")["records_per_second"])
         found = bench.measure(f"stream --dev --streams {bench.size(10_000, 100)} {seconds}")
         figures.add("any stream", found["any_stream_per_s"])
         figures.add("one stream", found["one_stream_per_s"])
@@ -137,6 +182,6 @@ def workers(bench: Bench, cluster: Cluster, figures: Figures, name: str, flag: s
     cluster.run(f"stream close {name}")
     source = f"--topic {name}" if partitions > 1 else name
     for number in range(min(bench.rounds, 2)):
-        for cursor, figure, flags in (("plain", f"without {name}", ""), ("other", name, flag)):
+        for cursor, figure, flags in in_turn(number, [("plain", f"without {name}", ""), ("other", name, flag)]):
             work = f"work -q {source} {pace} --cursor {cursor}-{number} {flags} -- cat"
             figures.add(figure, records / cluster.seconds_of(work))

@@ -9,11 +9,11 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 from figures import Failed, Skipped
 
@@ -23,6 +23,7 @@ PATIENCE_S = 180
 IDLE_FOR_S, IDLE_WAIT_MAX_S = 0.3, 4
 
 Command = list[str | Path]
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -71,6 +72,12 @@ class Bench:
             cluster.restart()
             cluster.wait_until_idle()
             yield cluster
+
+
+def in_turn(round_number: int, rivals: Sequence[T]) -> list[T]:
+    """The order of a round. Each round begins with another rival, because a run can slow down the next one."""
+    first = round_number % len(rivals)
+    return [*rivals[first:], *rivals[:first]]
 
 
 def checked(text: str) -> Any:

@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 
 from alone import pipeline
-from bench import Bench, output
+from bench import PATIENCE_S, Bench, Command, in_turn, output
 from figures import Figures, Row
 from peers import Peers
 
@@ -30,8 +30,8 @@ def both(*names: str) -> list[str]:
 
 
 def measure_nats(bench: Bench, peers: Peers, figures: Figures) -> None:
-    # One call of the program for each round, because all rounds with 1,000 callers exceed a command's time.
-    for load, seconds in (("1", 1), ("64", 2), ("1000", 6), ("work", 2)) * bench.rounds:
+    # The program alternates the order of the systems between its rounds.
+    for load, seconds in (("1", 1), ("64", 2), ("1000", 6), ("work", 2)):
         # The rows of the program's table, and the names of their figures.
         names = {"records/s": load, "p99, ms": f"{load} p99"}
         if load == "1000":
@@ -40,13 +40,18 @@ def measure_nats(bench: Bench, peers: Peers, figures: Figures) -> None:
         with figures.attempt(*both(*names.values())), bench.directory() as home:
             (home / "nats-server").symlink_to(peers.nats_server())
             (home / "graven").symlink_to(bench.program("graven"))
-            arguments = ["1", str(bench.size(seconds)), "8" if bench.is_tiny and load == "1000" else load]
+            arguments = [str(bench.rounds), str(bench.size(seconds)), "8" if bench.is_tiny and load == "1000" else load]
             bench.settle()
-            printed = output([bench.program("beside-nats"), *arguments], home, path=f"{home}:")
-            rows = {cells[1]: cells[2:4] for cells in (line.split(" | ") for line in printed.splitlines()[2:])}
+            command: Command = [bench.program("beside-nats"), *arguments]
+            printed = output(command, home, path=f"{home}:", patience_s=bench.rounds * PATIENCE_S)
+
+            # The last two columns have the samples of each system.
+            lines = [line.strip("| ").split(" | ") for line in printed.splitlines()[2:]]
+            rows = {cells[1]: cells[-2:] for cells in lines}
             for row, name in names.items():
                 for figure, cell in zip(both(name), rows[row], strict=True):
-                    figures.add(figure, float(cell))
+                    for sample in cell.split():
+                        figures.add(figure, float(sample))
 
 
 def measure_kafka(bench: Bench, peers: Peers, figures: Figures) -> None:
@@ -77,9 +82,11 @@ def measure_kafka(bench: Bench, peers: Peers, figures: Figures) -> None:
             with figures.attempt():
                 pipeline(bench, kafka, "--partitions 16 --rate 20000 --seconds 10")
                 commits(kafka, 4)
-        for _round in range(bench.rounds):
-            if kafka:
-                bench.settle()
-                measure("peer", kafka)
-            with figures.attempt(*(f"graven {name}" for name in names)), bench.cluster() as cluster:
-                measure("graven", cluster.broker)
+        for number in range(bench.rounds):
+            for system in in_turn(number, ("peer", "graven")):
+                if system == "graven":
+                    with figures.attempt(*(f"graven {name}" for name in names)), bench.cluster() as cluster:
+                        measure("graven", cluster.broker)
+                elif kafka:
+                    bench.settle()
+                    measure("peer", kafka)

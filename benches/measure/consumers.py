@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from bench import Bench, field_of
+from bench import Bench, field_of, in_turn
 from figures import Figures, Row, show, table
 from peers import Peers
 from reader_loads import Servers, graven_servers, nats_servers
@@ -97,7 +97,7 @@ def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
 def measure_loads(bench: Bench, peers: Peers, figures: Figures, loads: list[Load], systems: tuple[str, ...]) -> None:
     for turn in range(bench.rounds):
         for load in loads:
-            for system in reversed(systems) if turn % 2 else systems:
+            for system in in_turn(turn, systems):
                 measure_once(bench, peers, figures, load, system)
 
 

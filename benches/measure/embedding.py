@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench import PATIENCE_S, Bench, Command, free_ports, output
+from bench import PATIENCE_S, Bench, Command, free_ports, in_turn, output
 from figures import Failed, Figures, Row, show, table
 from peers import Peers
 
@@ -97,8 +97,8 @@ def measure_library(bench: Bench, peers: Peers, figures: Figures, library: str) 
 
 
 def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
-    for _ in range(bench.size(ROUNDS)):
-        for library in ["graven", *PEERS]:
+    for number in range(bench.size(ROUNDS)):
+        for library in in_turn(number, ["graven", *PEERS]):
             measure_library(bench, peers, figures, library)
 
 

@@ -5,9 +5,10 @@ import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import product
 from pathlib import Path
 
-from bench import Bench, Command, free_ports, output, started
+from bench import Bench, Command, free_ports, in_turn, output, started
 from figures import Figures, Row
 from peers import HERE, Peers
 
@@ -67,8 +68,8 @@ def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
         programs["Python"] = [*python, HERE / "language_load.py"]
         programs["JavaScript"] = ["node", shutil.copy(HERE / "language_load.mjs", home)]
 
-    for language, program in list(programs.items()) * bench.rounds:
-        for system, cluster in (("graven", graven_cluster), ("peer", nats_cluster)):
+    for number, (language, program) in product(range(bench.rounds), programs.items()):
+        for system, cluster in in_turn(number, [("graven", graven_cluster), ("peer", nats_cluster)]):
             with figures.attempt(*(f"{system} {language} {load}" for load in LOADS)), cluster(bench, peers) as address:
                 for load, rate in json.loads(output([*program, address, str(bench.size(3))])).items():
                     figures.add(f"{system} {language} {load}", rate)

@@ -8,10 +8,11 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import alone
-from bench import Bench, callers, checked, thread_seconds
+from bench import Bench, callers, checked, in_turn, thread_seconds
 from figures import Failed, Figures, show, table
 from peers import Peers
 from zones import BULK, ROUNDS, machine
@@ -139,10 +140,9 @@ def measure_defaults(bench: Bench, figures: Figures, prefix: str) -> None:
 def compare_defaults(bench: Bench, baseline: Bench, figures: Figures) -> None:
     """Measures both versions in alternating order, because a run can slow down the next one."""
     versions = [(bench, ""), (baseline, "baseline ")]
-    for _ in range(bench.size(ROUNDS)):
-        for version, prefix in versions:
+    for number in range(bench.size(ROUNDS)):
+        for version, prefix in in_turn(number, versions):
             measure_defaults(version, figures, prefix)
-        versions.reverse()
 
 
 def measure(bench: Bench, _: Peers, figures: Figures) -> None:
@@ -153,9 +153,11 @@ def measure(bench: Bench, _: Peers, figures: Figures) -> None:
     for number in range(bench.size(ROUNDS) if baseline else bench.rounds):
         # The comparison may have more rounds than the other figures.
         for layout in LAYOUTS if number < bench.rounds else COMPARED:
-            measure_ceilings(bench, figures, layout, "", SEPARATE_PORTS, SEPARATE_SENDERS)
+            versions = [partial(measure_ceilings, bench, figures, layout, "", SEPARATE_PORTS, SEPARATE_SENDERS)]
             if baseline and (bulk := replace(layout, loads=("bulk",))) in COMPARED:
-                measure_ceilings(baseline, figures, bulk, "baseline ", SEPARATE_PORTS)
+                versions.append(partial(measure_ceilings, baseline, figures, bulk, "baseline ", SEPARATE_PORTS))
+            for measure_version in in_turn(number, versions):
+                measure_version()
 
 
 def busiest(figures: Figures, name: str, roles: tuple[str, ...]) -> tuple[float | str, str]:

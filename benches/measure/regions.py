@@ -6,10 +6,11 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Protocol
 
-from bench import Bench, checked
+from bench import Bench, checked, in_turn
 from figures import Figures, Skipped, show, table
 from peers import HERE, Peers
 
@@ -170,9 +171,10 @@ def measure_system(bench: Bench, figures: Figures, name: str, start: Starter, ro
 
 
 def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
-    for round_trip_ms in ROUND_TRIPS_MS * bench.rounds:
-        measure_system(bench, figures, "graven", partial(Graven, bench), round_trip_ms)
-        measure_system(bench, figures, "NATS", partial(Nats, peers), round_trip_ms)
+    systems: list[tuple[str, Starter]] = [("graven", partial(Graven, bench)), ("NATS", partial(Nats, peers))]
+    for number, round_trip_ms in product(range(bench.rounds), ROUND_TRIPS_MS):
+        for name, start in in_turn(number, systems):
+            measure_system(bench, figures, name, start, round_trip_ms)
 
 
 def render(figures: Figures) -> str:

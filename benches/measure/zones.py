@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from bench import Bench, checked, output
+from bench import Bench, checked, in_turn, output
 from figures import FAILED, Failed, Figures, Skipped, show, table
 from peers import HERE, Peers
 from reader_loads import Clients, Job
@@ -206,9 +206,10 @@ def followed_stream(clients: Clients, name: str, rate: int, seconds: int) -> Ite
 
 
 def measure_pauses(bench: Bench, peers: Peers, figures: Figures) -> None:
-    for _round in range(bench.size(ROUNDS)):
-        measure_graven_pauses(bench, figures)
-        measure_nats_pauses(bench, peers, figures)
+    systems = [partial(measure_graven_pauses, bench), partial(measure_nats_pauses, bench, peers)]
+    for number in range(bench.size(ROUNDS)):
+        for measure_system in in_turn(number, systems):
+            measure_system(figures)
 
 
 def measure_graven_pauses(bench: Bench, figures: Figures) -> None:
@@ -320,9 +321,10 @@ def measure_bulk(bench: Bench, figures: Figures) -> None:
 
 
 def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
-    for _round in range(bench.rounds):
-        measure_graven_curve(bench, figures)
-        measure_nats_curve(bench, peers, figures)
+    curves = [partial(measure_graven_curve, bench), partial(measure_nats_curve, bench, peers)]
+    for number in range(bench.rounds):
+        for measure_curve in in_turn(number, curves):
+            measure_curve(figures)
         measure_far(bench, figures)
         measure_bulk(bench, figures)
 

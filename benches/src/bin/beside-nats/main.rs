@@ -10,10 +10,11 @@
 //!
 //! It needs `graven` and `nats-server` on the PATH. Both run three nodes on this machine, sync each
 //! record on a majority before they acknowledge it, and encrypt everything. Each caller has its own
-//! connection and one append of 256 bytes in flight. The clock starts before the first connection,
-//! and a caller's first latency includes its connecting. `graven bench append` loads graven; NATS
-//! is loaded by the minimal client in [`nats`], which does less per request than a real one.
-//! A load is a number of callers, or `work` for a [`work`] queue.
+//! connection and one append of 256 bytes in flight. The clock starts after the certificates are
+//! loaded and before the first connection, so a caller's first latency includes a full handshake.
+//! `graven bench append` loads graven; NATS is loaded by the minimal client in [`nats`], which does
+//! less per request than a real one. A load is a number of callers, or `work` for a [`work`]
+//! queue.
 //!
 //! Two rows show the parts of that apart. *Connecting* is the time until every caller has its first
 //! acknowledgement. The *steady* rate comes from a second run on the same cluster, whose clock
@@ -140,11 +141,13 @@ fn main() -> Result<()> {
         }
     }
 
-    println!("| load | | graven | NATS | ratio |\n|---|---|---|---|---|");
+    println!("| load | | graven | NATS | ratio | graven's rounds | NATS's rounds |\n|---|---|---|---|---|---|---|");
     for (load, [graven, nats]) in loads.iter().zip(&found) {
         let row = |what: &str, figure: fn(&Figures) -> f64| {
+            let rounds =
+                [graven, nats].map(|all| Vec::from_iter(all.iter().map(|one| format!("{:.1}", figure(one)))).join(" "));
             let [graven, nats] = [graven, nats].map(|all| median(all.iter().map(figure)));
-            println!("| {load:?} | {what} | {graven:.1} | {nats:.1} | {:.2} |", graven / nats);
+            println!("| {load:?} | {what} | {graven:.1} | {nats:.1} | {:.2} | {} |", graven / nats, rounds.join(" | "));
         };
         row("records/s", |figures| figures.records_per_second);
         row("p99, ms", |figures| figures.p99_ms);

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
@@ -111,7 +112,10 @@ fn certify(dir: &Path) -> Result<TlsConnector> {
     let key = PrivateKeyDer::try_from(key.serialize_der())?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(Arc::new(config.with_root_certificates(roots).with_client_auth_cert(vec![der], key)?).into())
+    let mut config = config.with_root_certificates(roots).with_client_auth_cert(vec![der], key)?;
+    // The callers stand for separate programs, which could not resume each other's sessions.
+    config.resumption = Resumption::disabled();
+    Ok(Arc::new(config).into())
 }
 
 /// A connection with at most one request in flight, and the subject of its replies.
@@ -199,8 +203,8 @@ async fn load(cluster: &Cluster, kind: Load, first: First, time: Duration) -> Re
 
     let dialled = if first == First::Leader { leader } else { (leader + 1) % NODES };
     let pids: Vec<u32> = cluster.servers.iter().map(Child::id).collect();
-    let begun = Instant::now();
     let cpu_before = cpu_seconds(&pids)?;
+    let begun = Instant::now();
 
     let tasks = (0..kind.callers()).map(|_| {
         let connector = cluster.connector.clone();

@@ -3,9 +3,12 @@
 //! A record begins with the time of its append. Its latency ends when the cluster has confirmed
 //! the acknowledgement.
 
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use graven::{Client, ClientConfig};
+use tokio::runtime::Builder;
+use tokio::task::JoinHandle;
 
 use super::{Dev, Figures, Result, cpu_seconds};
 
@@ -24,19 +27,42 @@ pub(super) fn age_ms(begun: Instant, record: &[u8]) -> Result<f64> {
 }
 
 pub(super) fn graven(dev: &Dev, seconds: u64) -> Result<Figures> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(load(dev.config()?, &dev.pids()?, Duration::from_secs(seconds)))
+    let config = dev.config()?;
+    let pids = dev.pids()?;
+    Builder::new_current_thread().enable_all().build()?.block_on(create_stream(config.clone()))?;
+
+    // A client loads its certificates when it is created, and then dials at once. So the runtime's
+    // threads wait until all clients exist and the clock has started.
+    let clock = Arc::new(OnceLock::<Instant>::new());
+    let for_threads = Arc::clone(&clock);
+    let wait_for_clock = move || {
+        for_threads.wait();
+    };
+    let runtime = Builder::new_multi_thread().enable_all().on_thread_start(wait_for_clock).build()?;
+
+    runtime.block_on(async {
+        // Errors are returned only once the threads run, because dropping the runtime joins them.
+        let clients = (0..CALLERS).map(|_| Ok(Client::lazy(config.clone())?)).collect::<Result<Vec<_>>>();
+        let cpu_before = cpu_seconds(&pids);
+        let begun = *clock.get_or_init(Instant::now);
+
+        let cpu_before = cpu_before?;
+        let callers = start_callers(clients?, begun, Duration::from_secs(seconds));
+        Figures::of(callers, begun, || Ok(cpu_seconds(&pids)? - cpu_before)).await
+    })
 }
 
-async fn load(config: ClientConfig, pids: &[u32], time: Duration) -> Result<Figures> {
-    Client::connect(config.clone()).await?.stream("work").create(Default::default()).await?;
+async fn create_stream(config: ClientConfig) -> Result<()> {
+    let client = Client::connect(config).await?;
+    client.stream("work").create(Default::default()).await?;
+    client.close().await;
+    Ok(())
+}
 
-    let begun = Instant::now();
-    let cpu_before = cpu_seconds(pids)?;
-    let tasks = (0..CALLERS).map(|_| {
-        let config = config.clone();
+fn start_callers(clients: Vec<Client>, begun: Instant, time: Duration) -> Vec<JoinHandle<Result<Vec<f64>>>> {
+    let tasks = clients.into_iter().map(|client| {
         tokio::spawn(async move {
-            let stream = Client::connect(config).await?.stream("work");
+            let stream = client.stream("work");
             let mut work = stream.work("workers").await?;
             let mut times = Vec::new();
             while begun.elapsed() < time {
@@ -49,6 +75,5 @@ async fn load(config: ClientConfig, pids: &[u32], time: Duration) -> Result<Figu
             Ok(times)
         })
     });
-
-    Figures::of(tasks.collect(), begun, || Ok(cpu_seconds(pids)? - cpu_before)).await
+    tasks.collect()
 }
