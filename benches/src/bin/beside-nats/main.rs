@@ -59,6 +59,10 @@ impl Figures {
             connecting_ms = connecting_ms.max(own.first().copied().unwrap_or(begun.elapsed().as_secs_f64() * 1e3));
             times.extend(own);
         }
+        if times.is_empty() {
+            return Err("no record was completed in the measured time".into());
+        }
+
         let took = begun.elapsed().as_secs_f64();
         let cpu = cpu_seconds()?;
         let records = times.len() as f64;
