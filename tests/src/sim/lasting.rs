@@ -279,11 +279,9 @@ impl Cluster {
 
     /// The time after which the leaders outside `majority` that lose large packets have given way.
     fn links_allowance_us(&self, majority: &Majority) -> u64 {
-        let is_cut = |node: u64, peer: &u64| self.network.is_cut(node, *peer) || self.network.is_cut(*peer, node);
+        let reaches_all = |node: u64| majority.nodes.iter().all(|peer| self.network.connects(node, *peer));
         let lossy = (1..majority.spare).filter(|node| self.network.loses_large_packets(*node));
-        let gives_way_us =
-            |node| if majority.nodes.iter().any(|peer| is_cut(node, peer)) { ALONE_US } else { LINKS_US };
-        lossy.map(gives_way_us).sum()
+        lossy.map(|node| if reaches_all(node) { LINKS_US } else { ALONE_US }).sum()
     }
 
     fn commit_limit_us(&self) -> u64 {

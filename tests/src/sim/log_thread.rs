@@ -111,7 +111,10 @@ impl Cluster {
             let at = now_us + self.rng.between(500, 10_000);
             self.schedule(at, Event::DiskIdle { node, life });
         }
-        self.input_of(node, life, |replica, now| replica.disk_done(now, report))?;
+        self.input_of(node, life, |replica, now| {
+            replica.sync_completed(now, now.tick);
+            replica.disk_done(now, report);
+        })?;
         self.measure_disk(node, life)
     }
 

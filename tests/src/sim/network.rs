@@ -159,6 +159,12 @@ impl Network {
         self.narrow[from as usize].contains(&true)
     }
 
+    /// Whether no direction between two nodes is cut, or about to be.
+    pub(crate) fn connects(&self, one: u64, other: u64) -> bool {
+        let directions = [(one as usize, other as usize), (other as usize, one as usize)];
+        directions.into_iter().all(|(from, to)| !self.cut[from][to] && self.last_words[from][to].is_none())
+    }
+
     /// Heals the cuts between two nodes, in both directions.
     pub(crate) fn mend(&mut self, one: u64, other: u64) {
         for (from, to) in [(one as usize, other as usize), (other as usize, one as usize)] {
