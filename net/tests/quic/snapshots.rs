@@ -74,15 +74,16 @@ async fn a_stalled_upload_times_out() {
 /// The upload takes longer than the node's timeout, and never fills a chunk.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trickling_upload_succeeds() {
-    let idle = Duration::from_secs(3);
-    let cluster = Cluster::tuned(1, move |config| config.upload_idle = idle).await;
+    const IDLE: Duration = Duration::from_secs(3);
+
+    let cluster = Cluster::tuned(1, |config| config.upload_idle = IDLE).await;
     let client = cluster.client().await;
 
     let (mut source, pipe) = tokio::io::duplex(CHUNK_BYTES);
     let trickle = async move {
         for _ in 0..40 {
             source.write_all(&[7; 100]).await.unwrap();
-            tokio::time::sleep(idle / 30).await;
+            tokio::time::sleep(IDLE / 30).await;
         }
     };
 
