@@ -154,7 +154,13 @@ mod tests {
 
     impl AfterFirstAck {
         fn with(window: u64, first_ack: Option<Instant>, now: Instant) -> Self {
-            Self { inner: TolerantCubic::new(window, now, 1200), distant: None, first_ack, last_acked: None }
+            Self {
+                inner: TolerantCubic::new(window, now, 1200),
+                distant: None,
+                first_ack,
+                last_acked: None,
+                full_packets_acked: 0,
+            }
         }
     }
 
