@@ -108,7 +108,8 @@ pub struct ConfigError {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Restored {
     /// The term and vote that were last persisted. If the log ends in a later term, the core starts
-    /// in that term, and grants no vote in it.
+    /// in that term, and grants no vote in it. A `base` in term 1 without entries is exempt, so
+    /// that a new cluster can start from it.
     pub hard_state: HardState,
     /// The first index in the log: the one after `base`.
     pub first: Index,

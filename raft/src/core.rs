@@ -99,9 +99,11 @@ impl Core {
         let commit = restored.commit.min(log.last()).max(log.base().index);
 
         // A term below the log's last one is outdated. The node may have voted in the log's term,
-        // so it acts as if it had.
+        // so it acts as if it had. But a new cluster may start from a snapshot in term 1, before
+        // anybody has voted.
         let last_term = log.last_id().term;
-        let is_outdated = restored.hard_state.term < last_term;
+        let is_bootstrap = last_term == Term(1) && log.last() == log.base().index;
+        let is_outdated = restored.hard_state.term < last_term && !is_bootstrap;
         let hard = if is_outdated { HardState { term: last_term, vote: Some(config.id) } } else { restored.hard_state };
 
         let mut core = Core {
