@@ -165,12 +165,19 @@ fn a_full_majority_refuses_appends_reads_on_and_resumes_without_a_restart() {
     let Some(bare) = cluster(&[LARGE, SMALL, SMALL]) else { return };
     let before = pids(&bare, 3);
     let text = lines(0, TOO_MANY);
-    let acknowledged = refused_as_full(bare.run(&["append", "--json", "--batch", "500"], &text));
+
+    // The leader estimates its followers' room, and their next measurement may find a little more.
+    let mut acknowledged = 0;
+    wait_for("the nodes to be tight", || {
+        let rest = &text[acknowledged as usize * 200..];
+        acknowledged += refused_as_full(bare.run(&["append", "--json", "--batch", "500"], rest));
+        (is_tight(&bare, 2) && is_tight(&bare, 3)).then_some(())
+    });
     assert!(acknowledged > 0, "some found room");
+
     let began = Instant::now();
     refused_as_full(bare.run(&["append", "--json", "--timeout", "60s"], b"no room\n"));
     assert!(began.elapsed() < PATIENCE / 4, "refused after {:?}, not after a timeout", began.elapsed());
-    wait_for("the nodes to be tight", || (is_tight(&bare, 2) && is_tight(&bare, 3)).then_some(()));
     assert!(!is_full(&bare, 2) && !is_full(&bare, 3) && !is_tight(&bare, 1));
     let read = bare.run(&["read", "--linearizable"], b"").expect(0).stdout;
     assert!(read == text[..acknowledged as usize * 200], "what was refused is not in the log, what was not is");
