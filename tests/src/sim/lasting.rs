@@ -292,9 +292,10 @@ impl Cluster {
         self.nodes.iter().map(|node| node.slow_sync_us).max().unwrap_or(0)
     }
 
+    /// Past votes count too, because the nodes with the highest term may be down.
     fn highest_term(&self) -> u64 {
         let terms = self.nodes.iter().filter_map(|node| Some(self.replica(node.id)?.view().term.0));
-        terms.max().unwrap_or(0)
+        terms.fold(self.checkers.last_voted_term(), u64::max)
     }
 }
 

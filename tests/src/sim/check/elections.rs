@@ -24,6 +24,11 @@ impl Elections {
         }
     }
 
+    /// The highest term in which any node has voted, or 0.
+    pub fn last_voted_term(&self) -> u64 {
+        self.votes.keys().map(|(_voter, term)| *term).max().unwrap_or(0)
+    }
+
     /// Notes the vote of `voter` for `candidate` in `term`. Restarts must not change it.
     ///
     /// # Errors

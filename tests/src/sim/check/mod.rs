@@ -405,6 +405,11 @@ impl Checkers {
         self.elections.voted(voter, term, candidate)
     }
 
+    /// The highest term in which any node has voted, or 0.
+    pub fn last_voted_term(&self) -> u64 {
+        self.elections.last_voted_term()
+    }
+
     /// Checks the new commit index of `node`, whose term is `term`.
     ///
     /// # Errors
