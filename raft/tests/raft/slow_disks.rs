@@ -271,3 +271,33 @@ fn a_node_that_has_given_way_lets_the_others_go_first_for_a_bounded_time() {
     assert!(stands_after(60 * SECOND, 11 * SECOND));
     assert!(stands_after(100 * SECOND, SECOND));
 }
+
+/// Two majorities share one fast node. It can win only by two slow votes, and a fast node with a
+/// longer log only by a slower one.
+#[test]
+fn two_fast_nodes_do_not_void_each_others_slow_votes() {
+    for seed in 0..20 {
+        let mut cluster = Cluster::new(5, seed);
+        let (leader, others) = cluster.elect_and_others();
+        let [slowest, shared, slow, slower] = others[..] else { panic!("four followers") };
+        cluster.run_for(100 * MS);
+        for node in [shared, slow, slower] {
+            cluster.isolate(node);
+        }
+        cluster.propose(leader).unwrap();
+        cluster.run_for(SECOND);
+
+        for (node, sync_us) in [(slow, 500 * MS), (slower, SECOND), (slowest, 1_500 * MS)] {
+            cluster.set_sync(node, sync_us);
+        }
+        let term = cluster.core(leader).term();
+        cluster.heal();
+        for (near, far) in [(leader, slow), (leader, slower), (slowest, slow), (slowest, slower)] {
+            cluster.cut_link(near, far);
+        }
+
+        assert!(cluster.run_while(17 * SECOND, |cluster| cluster.leader().is_some()), "seed {seed}: no leader");
+        let elected_in = cluster.core(cluster.leader().unwrap()).term();
+        assert!(elected_in.0 <= term.0 + 5, "seed {seed}: from term {term} to {elected_in}");
+    }
+}
