@@ -14,7 +14,7 @@
 //!
 //! A candidate with a slow disk is silent while it syncs its own vote. A faster node with a shorter
 //! log could overtake it in every term, and lose each one to it in turn while a third disk syncs.
-//! So the faster node waits for the request of such a [`Rival`].
+//! So the faster node waits for the request of such a [`Rival`], and for the votes that it lacks.
 
 use std::collections::BTreeSet;
 
@@ -52,6 +52,9 @@ impl Ballot {
 pub(crate) struct Rival {
     /// The term for which it has asked.
     campaign: Term,
+    /// Whether it has this node's vote in the current term, and is known to lack others. This node
+    /// then also refuses pre-votes to shorter logs, until `awaited_until`.
+    lacks_votes: bool,
     /// This node starts no election before this time, unless it votes or learns of a leader.
     pub(crate) awaited_until: Tick,
 }
@@ -59,10 +62,13 @@ pub(crate) struct Rival {
 impl Rival {
     /// Waits for the rival's request for votes, if `term` is the one that it has asked for.
     pub(crate) fn on_term(&mut self, now: Tick, term: Term) {
-        // Its vote may queue behind another sync.
-        self.awaited_until = if term == self.campaign { now.after(2 * SYNC_MAX_US) } else { now };
+        self.lacks_votes = false;
+        self.awaited_until = if term == self.campaign { now.after(RIVAL_WAIT_US) } else { now };
     }
 }
+
+/// Two syncs, because a vote may queue behind another sync.
+const RIVAL_WAIT_US: u64 = 2 * SYNC_MAX_US;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
@@ -159,14 +165,31 @@ impl Core {
     }
 
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, campaign: Term, last: LogId) {
-        if last > self.log.last_id() {
-            self.rival.campaign = campaign;
+        let is_rival = last > self.log.last_id();
+        if is_rival {
+            self.note_rival(from, campaign, last);
         }
 
         let is_syncing_vote = self.hard.vote.is_some() && self.hard_state_pending();
-        let is_free = self.votes() && !self.has_live_leader() && !is_syncing_vote;
+        let would_overtake = !is_rival && self.rival.lacks_votes && self.now < self.rival.awaited_until;
+        let is_free = self.votes() && !self.has_live_leader() && !is_syncing_vote && !would_overtake;
         let granted = is_free && campaign > self.hard.term && self.is_up_to_date(last);
         self.send(from, Message::PreVoteReply { term: self.hard.term, campaign, granted });
+    }
+
+    fn note_rival(&mut self, rival: NodeId, campaign: Term, last: LogId) {
+        self.rival.campaign = campaign;
+
+        // A former leader of this term has an entry of it, and no open ballot.
+        let has_not_led = last.term < self.hard.term;
+        let lacks_votes = self.hard.vote == Some(rival) && campaign == self.hard.term.next() && has_not_led;
+
+        // This node waits only once in a term, because those votes may never come.
+        if lacks_votes && !self.rival.lacks_votes && self.leader.is_none() {
+            self.withdraw_candidacy();
+            self.rival.lacks_votes = true;
+            self.rival.awaited_until = self.now.after(RIVAL_WAIT_US);
+        }
     }
 
     /// Gives or refuses a vote (Raft paper 5.2, 5.4.1).
