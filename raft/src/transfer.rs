@@ -54,20 +54,24 @@ impl Core {
     pub(crate) fn begin_transfer(&mut self, to: NodeId) {
         // The target's last entries may wait for a sync in progress, and then take their own. But
         // appends wait meanwhile, so a target that is much slower than a commit gets no more time.
-        let store_us = self.store_time_us(to).min(2 * self.quorum_store_time_us());
+        let longest_us = self.quorum_store_time_us().map_or(u64::MAX, |us| 2 * us);
+        let store_us = self.store_time_us(to).min(longest_us);
         let deadline = self.now.after(self.peer_timeout_us(to).max(3 * store_us));
         self.transfer = Some(Transfer { to, deadline, began_in: self.hard.term, timeout_now_sent: false });
         self.maybe_send_timeout_now();
     }
 
-    /// The time in which the fastest live followers complete a quorum with this leader.
-    fn quorum_store_time_us(&self) -> u64 {
+    /// The time in which the fastest followers that keep up complete a quorum with this leader.
+    /// `None` if there are too few. The last measurement of any other follower may be outdated.
+    fn quorum_store_time_us(&self) -> Option<u64> {
+        let keeps_up = |follower: &Progress| self.is_alive(follower) && follower.counted() >= self.commit;
         let store_us = |node: NodeId| {
-            let is_alive = self.follower_at(node).is_some_and(|at| self.is_alive(&self.progress[at]));
-            (node == self.config.id || is_alive).then(|| Reverse(self.store_time_us(node)))
+            let counts =
+                node == self.config.id || self.follower_at(node).is_some_and(|at| keeps_up(&self.progress[at]));
+            counts.then(|| Reverse(self.store_time_us(node)))
         };
 
-        quorum::reached(self.log.membership(), store_us).flatten().map_or(0, |Reverse(us)| us)
+        quorum::reached(self.log.membership(), store_us).flatten().map(|Reverse(us)| us)
     }
 
     /// Extends the deadline of a leadership transfer to at least four round trips from now. Called
