@@ -272,32 +272,47 @@ fn a_node_that_has_given_way_lets_the_others_go_first_for_a_bounded_time() {
     assert!(stands_after(100 * SECOND, SECOND));
 }
 
-/// Two majorities share one fast node. It can win only by two slow votes, and a fast node with a
-/// longer log only by a slower one.
-#[test]
-fn two_fast_nodes_do_not_void_each_others_slow_votes() {
+/// Checks an election among five nodes in a chain of two majorities, which share the middle node.
+/// The arrays give each node's sync time and the number of the old leader's last entries that it
+/// holds. That leader is the first node.
+fn check_election_between_two_majorities(syncs_ms: [u64; 5], tails: [u64; 5]) {
     for seed in 0..20 {
         let mut cluster = Cluster::new(5, seed);
         let (leader, others) = cluster.elect_and_others();
-        let [slowest, shared, slow, slower] = others[..] else { panic!("four followers") };
+        let nodes = [&[leader], &others[..]].concat();
         cluster.run_for(100 * MS);
-        for node in [shared, slow, slower] {
-            cluster.isolate(node);
+
+        for length in 0..tails[0] {
+            let complete = nodes.iter().zip(tails).filter(|(_, tail)| *tail == length);
+            complete.for_each(|(node, _)| cluster.isolate(*node));
+            cluster.propose(leader).unwrap();
+            cluster.run_for(20 * MS);
         }
-        cluster.propose(leader).unwrap();
         cluster.run_for(SECOND);
 
-        for (node, sync_us) in [(slow, 500 * MS), (slower, SECOND), (slowest, 1_500 * MS)] {
-            cluster.set_sync(node, sync_us);
-        }
-        let term = cluster.core(leader).term();
         cluster.heal();
-        for (near, far) in [(leader, slow), (leader, slower), (slowest, slow), (slowest, slower)] {
-            cluster.cut_link(near, far);
+        for (node, sync_ms) in nodes.iter().zip(syncs_ms) {
+            cluster.set_sync(*node, sync_ms * MS);
+        }
+        for (near, far) in [(0, 3), (0, 4), (1, 3), (1, 4)] {
+            cluster.cut_link(nodes[near], nodes[far]);
         }
 
+        let term = cluster.core(leader).term();
         assert!(cluster.run_while(17 * SECOND, |cluster| cluster.leader().is_some()), "seed {seed}: no leader");
         let elected_in = cluster.core(cluster.leader().unwrap()).term();
         assert!(elected_in.0 <= term.0 + 5, "seed {seed}: from term {term} to {elected_in}");
     }
+}
+
+/// The shared node can win only by two slow votes, and the first node only by a slower one.
+#[test]
+fn two_fast_nodes_do_not_void_each_others_slow_votes() {
+    check_election_between_two_majorities([1, 1_500, 1, 500, 1_000], [1, 1, 0, 0, 0]);
+}
+
+#[test]
+fn a_fast_voter_does_not_help_two_candidates_to_void_each_others_slow_votes() {
+    check_election_between_two_majorities([470, 1_660, 1, 660, 1_680], [2, 2, 0, 1, 0]);
+    check_election_between_two_majorities([470, 1_660, 1, 660, 1_680], [1, 1, 0, 1, 0]);
 }
