@@ -14,7 +14,9 @@
 //!
 //! A candidate with a slow disk is silent while it syncs its own vote. A faster node with a shorter
 //! log could overtake it in every term, and lose each one to it in turn while a third disk syncs.
-//! So the faster node waits for the request of such a [`Rival`], and for the votes that it lacks.
+//! So the faster node waits for the request of such a [`Rival`]. And if the candidate that has its
+//! vote asks again, it lets the slow votes for that candidate arrive: it neither stands nor grants
+//! a pre-vote to another node, unless that one has a longer log than the candidate.
 
 use std::collections::BTreeSet;
 
@@ -47,14 +49,14 @@ impl Ballot {
     }
 }
 
-/// The last node with a longer log than this node's that has asked for pre-votes.
+/// The candidates that this node does not overtake.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Rival {
-    /// The term for which it has asked.
+    /// The term for which a node with a longer log than this node's has last asked for pre-votes.
     campaign: Term,
-    /// Whether it has this node's vote in the current term, and is known to lack others. This node
-    /// then also refuses pre-votes to shorter logs, until `awaited_until`.
-    lacks_votes: bool,
+    /// The last entry of the candidate that has this node's vote in the current term, once that
+    /// candidate is known to lack other votes.
+    chosen_last: Option<LogId>,
     /// This node starts no election before this time, unless it votes or learns of a leader.
     pub(crate) awaited_until: Tick,
 }
@@ -62,8 +64,13 @@ pub(crate) struct Rival {
 impl Rival {
     /// Waits for the rival's request for votes, if `term` is the one that it has asked for.
     pub(crate) fn on_term(&mut self, now: Tick, term: Term) {
-        self.lacks_votes = false;
+        self.chosen_last = None;
         self.awaited_until = if term == self.campaign { now.after(RIVAL_WAIT_US) } else { now };
+    }
+
+    /// Whether this node waits for its candidate, whose log is at least as up to date as `last`.
+    fn outranks(&self, now: Tick, last: LogId) -> bool {
+        now < self.awaited_until && self.chosen_last.is_some_and(|chosen_last| chosen_last >= last)
     }
 }
 
@@ -165,29 +172,32 @@ impl Core {
     }
 
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, campaign: Term, last: LogId) {
-        let is_rival = last > self.log.last_id();
-        if is_rival {
-            self.note_rival(from, campaign, last);
+        if last > self.log.last_id() {
+            self.rival.campaign = campaign;
+        }
+
+        let is_chosen = self.hard.vote == Some(from) && campaign == self.hard.term.next();
+        if is_chosen {
+            self.maybe_await_other_votes(last);
         }
 
         let is_syncing_vote = self.hard.vote.is_some() && self.hard_state_pending();
-        let would_overtake = !is_rival && self.rival.lacks_votes && self.now < self.rival.awaited_until;
+        let would_overtake = !is_chosen && self.rival.outranks(self.now, last);
         let is_free = self.votes() && !self.has_live_leader() && !is_syncing_vote && !would_overtake;
         let granted = is_free && campaign > self.hard.term && self.is_up_to_date(last);
         self.send(from, Message::PreVoteReply { term: self.hard.term, campaign, granted });
     }
 
-    fn note_rival(&mut self, rival: NodeId, campaign: Term, last: LogId) {
-        self.rival.campaign = campaign;
-
-        // A former leader of this term has an entry of it, and no open ballot.
+    /// Gives this node's candidate, whose log ends with `last`, time for the votes that it lacks.
+    /// That happens only once in a term, because those votes may never come.
+    fn maybe_await_other_votes(&mut self, last: LogId) {
+        // A former leader of this term has an entry of it.
         let has_not_led = last.term < self.hard.term;
-        let lacks_votes = self.hard.vote == Some(rival) && campaign == self.hard.term.next() && has_not_led;
+        let may_win = has_not_led && self.leader.is_none() && self.is_up_to_date(last);
 
-        // This node waits only once in a term, because those votes may never come.
-        if lacks_votes && !self.rival.lacks_votes && self.leader.is_none() {
+        if may_win && self.rival.chosen_last.is_none() {
             self.withdraw_candidacy();
-            self.rival.lacks_votes = true;
+            self.rival.chosen_last = Some(last);
             self.rival.awaited_until = self.now.after(RIVAL_WAIT_US);
         }
     }
