@@ -241,7 +241,9 @@ impl Cluster {
 
         let copy_us = if self.rng.chance(500) { COPY_SYNCS * self.slowest_sync_us() + COPY_US } else { 0 };
         self.slow_copier = Some((majority.spare, copy_us));
-        let limit_us = JOIN_SYNCS * self.slowest_sync_us() + JOIN_US + COPIES_MAX * copy_us;
+        let join_us = JOIN_SYNCS * self.slowest_sync_us() + JOIN_US + COPIES_MAX * copy_us;
+        // A node with bad links may have taken over since the first commit, for its fast disk.
+        let limit_us = join_us + self.links_allowance_us(majority);
 
         self.finish_within(limit_us, "giving a new member its vote while faults last", |cluster| {
             let Some(leader) = cluster.leader() else { return Ok(false) };
