@@ -10,4 +10,5 @@ mod busy;
 mod extremes;
 mod findings;
 mod limits;
+mod sessions;
 mod workers;
