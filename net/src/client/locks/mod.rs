@@ -80,12 +80,20 @@ impl Client {
     /// is below 6; `forbidden`.
     pub async fn session(&self, ttl: Duration) -> Result<Session, RequestError> {
         let ttl_ms = u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX);
-        let sent = since_boot();
-        let lease = match self.inner.pool.ask_leader(&Request::OpenLease { ttl_ms }).await? {
-            Response::LeaseOpened { lease } => Arc::new(Lease::new(lease, ttl, sent)),
+        let mut sent = since_boot();
+        let id = match self.inner.pool.ask_leader(&Request::OpenLease { ttl_ms }).await? {
+            Response::LeaseOpened { lease } => lease,
             other => return Err(unexpected(&other).into()),
         };
 
+        // The time to live counts from `sent`, and the request may have spent most of it in a
+        // queue. A renewal never queues. If it fails, the session keeps the earlier deadline.
+        let opened = since_boot();
+        if opened - sent > ttl / 3 && matches!(self.renew_session(id).await, Ok(true)) {
+            sent = opened;
+        }
+
+        let lease = Arc::new(Lease::new(id, ttl, sent));
         self.inner.queue_lease_job(LeaseJob::Keep(Arc::downgrade(&lease)));
         Ok(Session { handle: Arc::new(Handle { lease, inner: self.inner.clone() }) })
     }
