@@ -133,6 +133,40 @@ fn a_node_that_has_voted_starts_no_term_with_earlier_pre_votes() {
     assert_eq!(core.hard_state(), HardState { term: Term(2), vote: Some(n(2)) });
 }
 
+#[test]
+fn a_node_waits_for_a_candidate_with_a_longer_log_whose_term_has_begun() {
+    let mut core = core_of(3, &[1], hard(1));
+    core.receive(Tick(1), n(2), Message::PreVote { term: Term(1), campaign: Term(2), last: id(2, 1) });
+    core.receive(Tick(2), n(2), Message::PreVoteReply { term: Term(2), campaign: Term(2), granted: false });
+    let outputs = drain(&mut core);
+    sync(&mut core, Tick(3), &outputs);
+
+    core.tick(Tick(3 * SECOND));
+    assert_eq!(core.role(), Role::Follower);
+    core.tick(Tick(5 * SECOND));
+    assert_eq!(core.role(), Role::PreCandidate);
+}
+
+#[test]
+fn a_voter_stands_by_its_live_candidate_for_a_while_except_against_a_longer_log() {
+    let mut core = core_of(5, &[1], hard(1));
+    core.receive(Tick(1), n(2), Message::Vote { term: Term(2), last: id(3, 1), transfer: false });
+    let outputs = drain(&mut core);
+    sync(&mut core, Tick(2), &outputs);
+
+    // The time in seconds, the sender, the length of its log, and the answer.
+    let requests =
+        [(0, 2, 3, true), (1, 3, 2, false), (1, 3, 3, false), (1, 3, 4, true), (3, 2, 3, true), (5, 3, 2, true)];
+    for (seconds, from, length, granted) in requests {
+        let request = Message::PreVote { term: Term(2), campaign: Term(3), last: id(length, 1) };
+        core.receive(Tick(3 + seconds * SECOND), n(from), request);
+
+        let reply = Message::PreVoteReply { term: Term(2), campaign: Term(3), granted };
+        let is_reply = |output: &Output| matches!(output, Output::Send { message, .. } if *message == reply);
+        assert!(drain(&mut core).iter().any(is_reply), "n{from} with {length} entries after {seconds} s");
+    }
+}
+
 /// The slowest node votes for the fastest one, which the node with the longest log refuses.
 #[test]
 fn a_fast_node_with_a_shorter_log_does_not_duel_with_a_slow_one() {
