@@ -102,7 +102,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Takes the oldest segments out of the log, if they are released, and returns whether it did.
-    /// Their files are reused, or become the pending deletion.
+    /// Their files are recycled as spare segments, or queued for deletion.
     pub(crate) fn release_oldest(&mut self) -> Result<bool, AppendError> {
         self.finish_deletion()?;
         let Some(count) = self.shared.read().releasable(self.release_to) else {

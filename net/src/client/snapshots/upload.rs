@@ -211,7 +211,8 @@ async fn next_chunk(body: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
 
 /// The longest wait for the bytes in flight: the largest window at 10 kB/s.
 const WINDOW_TIME_MAX: Duration = Duration::from_secs(420);
-/// How long the first byte of a chunk waits for more. The node takes a silent upload for dead.
+/// The longest time that a partial chunk is buffered before it is sent. Without this limit, a slow
+/// source would reach the node's idle timeout.
 const GATHER_MAX: Duration = Duration::from_millis(500);
 /// How long an upload waits for the node's error message, after a write has failed or timed out.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);

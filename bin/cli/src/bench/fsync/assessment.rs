@@ -92,8 +92,8 @@ impl Assessment {
         }
     }
 
-    /// The figures to report for the target with the index `target`. These are normally the figures
-    /// of its turns. If one wait could distort those, the default log reports its figures alone.
+    /// The figures to report for `target`, normally those of its turns. If a single stall could
+    /// distort them, the default log's figures come from its uninterrupted run instead.
     pub(super) fn reported<'a>(&self, series: &'a Series, target: usize) -> &'a Figures {
         let turns = &series.turns[target];
         match &series.alone {
