@@ -1,4 +1,8 @@
-"""A cluster as an operator has it: the administrator's directory, and a directory and an address for each host."""
+"""A cluster as an operator has it: the administrator's directory, and a directory and an address for each host.
+
+The nodes run as a service's user, and all commands as root. The administrator's copies of the settings are outdated
+from the beginning: they would keep only a few of the records.
+"""
 
 import contextlib
 import itertools
@@ -17,7 +21,9 @@ from typing import Any
 
 from nodes import PATIENCE_S, wait_for
 
-SETTINGS = "--set raft.election_ms=1000 --set wal.segment_bytes=64K"
+SETTINGS = "--set raft.election_ms=1000 --set wal.segment_bytes=64K --set retention.bytes=1M"
+SERVICE_USER = 65534
+MANUAL = Path(__file__).resolve().parents[2] / "docs"
 # These findings describe the test's machine, or the kills of earlier steps.
 UNRELATED = {"few_voters", "slow_sync", "socket_buffers", "open_files", "elections", "memory_disk", "disk_space"}
 NEW_AUTHORITY = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -addext keyUsage=keyCertSign"
@@ -30,9 +36,19 @@ def advised(text: str, start: str) -> str:
     return found[1]
 
 
+def blocks(page: str, heading: str) -> list[str]:
+    """The shell blocks of one section of the manual."""
+    section = (MANUAL / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"```sh\n(.*?) *```", section, re.DOTALL)
+
+
 class Installation:
     def __init__(self, program: Path) -> None:
-        self._path = f"{program.parent}:{os.environ['PATH']}"
+        # The service's user may be unable to reach the directory of the build.
+        Path().chmod(0o755)
+        Path("bin").mkdir()
+        shutil.copy(program, "bin/graven")
+        self._path = f"{Path('bin').resolve()}:{os.environ['PATH']}"
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self.serials = itertools.count(2)
         self.names: list[str] = []
@@ -47,7 +63,10 @@ class Installation:
         self.must(f"graven init --dir cluster {addresses} {SETTINGS} {self.authority_option()}")
         self.sign("cluster/client")
         for name in self.names:
-            self.install(name)
+            self.ship(name)
+            self.must(f"sed -i 's/^bytes = .*/bytes = \"100G\"/' hosts/{name}/graven.toml")
+            self.start(name)
+        self.must("cp -a cluster outdated")
         self.token = self.patiently("graven certs token app --role read").strip()
 
     def new_host(self) -> str:
@@ -70,6 +89,22 @@ class Installation:
         """Runs a command of graven that may meet an election."""
         return self.must(f"{line} --timeout 60s")
 
+    def type(self, block: str, directory: str = ".") -> str:
+        """Runs a block of the manual. All hosts share `hosts`, and their home is the working directory."""
+        block = re.sub(r"scp \S+ log-\w+: && (.*) \S+\.tar\.gz", r"\1", block)
+        block = re.sub(r"(log-[\w$]+:)?/var/lib/graven", "hosts", block)
+        block = block.replace("scp ", "cp ").replace("-R graven:", f"-R {SERVICE_USER}:{SERVICE_USER}")
+
+        said = ""
+        for part in re.split(r"(?m)^ *(systemctl .*)$", block):
+            if not part.startswith("systemctl"):
+                said += self.must(f"cd {directory}; {part}")
+            elif part.startswith("systemctl start"):
+                self.start(part.split("@")[1])
+            elif (name := part.split("@")[1]) in self._processes:
+                self.stop(name)
+        return said
+
     # ---- Certificates
 
     def new_authority(self) -> str:
@@ -91,7 +126,7 @@ class Installation:
 
     def deliver(self, name: str, *files: str) -> None:
         for file in files:
-            shutil.copy(file, f"hosts/{name}")
+            shutil.chown(shutil.copy(file, f"hosts/{name}"), SERVICE_USER, SERVICE_USER)
         self._processes[name].send_signal(signal.SIGHUP)
 
     def deliver_certificate(self, name: str) -> None:
@@ -100,18 +135,34 @@ class Installation:
 
     # ---- Hosts
 
-    def install(self, name: str) -> None:
-        self.sign(f"cluster/{name}/node")
-        shutil.copytree(f"cluster/{name}", f"hosts/{name}")
-        shutil.rmtree(f"cluster/{name}/data")
+    def ship(self, name: str, directory: str = "cluster") -> None:
+        self.sign(f"{directory}/{name}/node")
+        shutil.copytree(f"{directory}/{name}", f"hosts/{name}")
+        shutil.rmtree(f"{directory}/{name}/data")
+        self.must(f"chown -R {SERVICE_USER}:{SERVICE_USER} hosts/{name}")
+
+    def install(self, name: str, directory: str = "cluster") -> None:
+        self.ship(name, directory)
         self.start(name)
 
-    def start(self, name: str) -> None:
-        command = ["graven", "start", f"--config=hosts/{name}/graven.toml"]
-        with Path(f"{name}.log").open("ab") as log:
-            process = subprocess.Popen(command, env={"PATH": self._path}, stdout=subprocess.PIPE, stderr=log)
-        self._processes[name] = process
-        assert process.stdout and process.stdout.readline() == b"ready\n", f"{name} did not start"
+    def start(self, name: str, user: int = SERVICE_USER) -> None:
+        assert not (refusal := self.try_start(name, user)), f"{name} did not start: {refusal}"
+
+    def try_start(self, name: str, user: int = SERVICE_USER) -> subprocess.CompletedProcess[str] | None:
+        """Returns the exit status and the output of a node that does not start."""
+        command = ["bin/graven", "start", f"--config=hosts/{name}/graven.toml"]
+        log = Path(f"{name}.log")
+        with log.open("ab") as output:
+            begin = output.tell()
+            process = subprocess.Popen(
+                command, env={}, stdout=subprocess.PIPE, stderr=output, user=user, group=user, extra_groups=[]
+            )
+        if process.stdout and process.stdout.readline() == b"ready\n":
+            self._processes[name] = process
+            return None
+
+        process.communicate()
+        return subprocess.CompletedProcess(command, process.returncode, stderr=log.read_bytes()[begin:].decode())
 
     def stop(self, *names: str, how: signal.Signals = signal.SIGTERM) -> None:
         for name in names:
@@ -132,6 +183,10 @@ class Installation:
         found = json.loads(self.run("graven doctor --json").stdout)["findings"]
         return [finding for finding in found if finding["level"] != "note" and finding["code"] not in UNRELATED]
 
+    def healthy(self) -> set[str]:
+        """The nodes that `status` calls ok, which lets an operator stop another one."""
+        return set(re.findall(r"(?m)^(\S+) +\S+ +ok ", self.run("graven status").stdout))
+
     def append(self, count: int) -> None:
         records = "".join(f"{os.urandom(250).hex()}\n" for _ in range(count))
         self.must("graven append --stream s --batch 20 --timeout 60s", records)
@@ -142,6 +197,9 @@ class Installation:
         with contextlib.suppress(AssertionError):
             wait_for("a quiet doctor", lambda: not self.findings(), 60)
         assert not (findings := self.findings()), f"doctor is not quiet: {findings}"
+        wait_for("status to agree with doctor", lambda: self.healthy() == set(self.names), 20)
+        foreign = self.run(f"find hosts -mindepth 2 ! -user {SERVICE_USER}").stdout
+        assert not foreign, f"these files do not belong to the service: {foreign}"
 
         members = json.loads(self.patiently("graven member list --json"))["members"]
         addresses = {member["name"]: member["address"] for member in members}

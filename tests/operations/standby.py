@@ -1,21 +1,22 @@
 """Types the commands of docs/operate/standby.md."""
 
+import json
 import re
 import signal
 from pathlib import Path
 
-from installation import Installation
+from installation import MANUAL, Installation
 
 from nodes import Cluster, wait_for
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/operate/standby.md"
+PAGE = MANUAL / "operate/standby.md"
 
 
 def standby(cluster: Cluster) -> None:
     site = Installation(cluster.program)
     site.create(3)
     page = PAGE.read_text().replace("log-9", site.new_host())
-    create, add, watch, recover, look, issue = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+    create, add, watch, recover, look, issue, recover_old, read_lacked = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
 
     site.must(create)
     site.install("standby")
@@ -26,12 +27,23 @@ def standby(cluster: Cluster) -> None:
 
     kept = site.acknowledged
     site.stop("standby")
-    site.append(1)
+    site.append(100)
+    lacked = site.acknowledged.removeprefix(kept)
+    leader = json.loads(site.must("graven status --json"))["leader"]
     site.stop(*site.names, how=signal.SIGKILL)
-    site.must(f"cd hosts; {recover}")
+    plan = site.must(f"cd hosts; {recover}")
     site.start("standby")
     assert re.search(r"standby +4 +voter", site.must(f"cd hosts; {look}"))
     site.must(f"cd hosts; {issue}")
+
+    # The leader has the newest log. It is put back afterwards, because the old cluster runs again below.
+    site.must(f"cp -a hosts/{leader} unrecovered")
+    next_offset = re.findall(r"next offset (\d+)", plan)[0]
+    site.type(recover_old.replace("n1", leader), "hosts")
+    site.type(read_lacked.replace("n1", leader).replace("5000", next_offset), "hosts")
+    records = [json.loads(line) for line in Path("hosts/lacked.jsonl").read_text().splitlines()]
+    assert [(record["stream"], record["text"]) for record in records] == [("s", line) for line in lacked.split()]
+    site.must(f"rm -r hosts/{leader}; mv unrecovered hosts/{leader}")
 
     # The old region returns.
     for name in site.names:
