@@ -18,7 +18,7 @@ WORKERS = "workers"
 FEATURES = "features"
 
 # The log thread runs these parts of the log: its jobs, the recovery, and the measuring of the disk.
-MAY_BLOCK = {"disk/jobs.rs", "disk/restore.rs", "space/obligations.rs"}
+MAY_BLOCK = {"disk/jobs.rs", "disk/proven_release.rs", "disk/restore.rs", "space/obligations.rs"}
 BLOCKING = re.compile(
     r"\b(Disk|RealDisk|DiskFile|DiskMap|Wal|LogReader|Instant|SystemTime)\b(?!\()"
     r"|\bstd::(\{[^;]*\b)?(fs|net|thread)\b"

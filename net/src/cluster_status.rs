@@ -1,7 +1,7 @@
 //! Assembles the status of a cluster from the reports of its nodes. Clients use this module for
 //! `graven status`, and nodes use it for `/v1/status`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use futures_core::future::BoxFuture;
 use graven_protocol::zones::{PEER_ZONES, ZONE};
@@ -30,15 +30,18 @@ pub fn assemble(
         // Only the leader's member list is certain to be current. A removed node may not even know
         // that it was removed.
         let by_leader = best.and_then(|report| reports.get(report.leader.as_ref()?)?.as_ref().ok());
-        let member_names: Option<BTreeSet<String>> =
-            by_leader.map(|report| report.members.iter().map(|member| member.name.clone()).collect());
+        let has_certain_members = by_leader.is_some();
+        let member_ids = match by_leader {
+            Some(report) => member_ids([report]),
+            None => member_ids(reports.values().flatten()),
+        };
         let cluster_id = reports.values().flatten().map(|report| report.cluster_id.clone()).next();
         let leader = best.and_then(|report| report.leader.clone());
 
         let mut nodes = node_statuses(cluster, reports);
         for node in nodes.values_mut() {
-            let is_member = member_names.as_ref().map(|members| NodeValue::Flag(members.contains(&node.name)));
-            node.more.insert(NodeStatus::MEMBER.to_owned(), is_member);
+            let is_member = mark_member(node, member_ids.get(&node.name).copied());
+            node.more.insert(NodeStatus::MEMBER.to_owned(), has_certain_members.then_some(NodeValue::Flag(is_member)));
         }
 
         if let Some(leader) = leader.as_ref().filter(|name| nodes.get(*name).is_some_and(|node| node.reachable)) {
@@ -53,6 +56,34 @@ pub fn assemble(
         add_last_known_zones(&mut nodes);
         ClusterStatus { cluster_id, leader, nodes: nodes.into_values().collect() }
     })
+}
+
+/// The id of the member of each name. If the reports disagree, the highest id is the newest.
+fn member_ids<'a>(reports: impl IntoIterator<Item = &'a NodeReport>) -> BTreeMap<String, u64> {
+    let mut ids = BTreeMap::new();
+    for member in reports.into_iter().flat_map(|report| &report.members) {
+        let id = ids.entry(member.name.clone()).or_insert(member.id);
+        *id = member.id.max(*id);
+    }
+    ids
+}
+
+/// Compares `node` with the member of its name, and returns whether it is that member. A node that
+/// its peers refuse cannot know that it is of no use to them, so its own `ok` is dropped.
+fn mark_member(node: &mut NodeStatus, member_id: Option<u64>) -> bool {
+    node.more.insert(NodeStatus::MEMBER_ID.to_owned(), member_id.map(NodeValue::Number));
+    if !node.reachable {
+        node.id = member_id.or(node.id);
+    }
+
+    let other_ids = node.id.zip(member_id).filter(|(id, member_id)| id != member_id);
+    if let Some((id, member_id)) = other_ids {
+        node.trouble = Some(format!("the node that answers has id {id}, but the member has id {member_id}"));
+    }
+    if node.trouble.is_some() && node.state == Some(NodeState::Ok) {
+        node.state = None;
+    }
+    member_id.is_some() && other_ids.is_none()
 }
 
 /// The status of each node that was asked, or that any report lists as a member.

@@ -11,7 +11,7 @@ pub use crate::service::status::fields::{
     MACHINE_PROBLEM, MACHINE_STATE, NEWEST_NODE_ID, OLD_AUTHORITY_CLIENTS, OLD_AUTHORITY_CONNECTIONS, RECENT_ELECTIONS,
     RECENT_WRITE_US, ROUND_TRIP_MS, SHARED_SETTINGS, StatusField, TRANSACTION_FIELDS, TRUSTED_AUTHORITIES,
 };
-pub use crate::start::open::check_may_start;
+pub use crate::start::open::{check_certificate, check_may_start};
 
 /// Whether the node was compiled with optimisation, as it is with `--release`.
 pub const IS_OPTIMISED: bool = !cfg!(unoptimised);

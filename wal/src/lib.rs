@@ -40,6 +40,8 @@ pub use storage::disk::{
     is_unreadable,
 };
 #[doc(hidden)]
+pub use storage::owner;
+#[doc(hidden)]
 pub use storage::raw;
 #[doc(hidden)]
 pub use storage::sync_watch::watch_syncs;

@@ -15,6 +15,7 @@ use tracing_subscriber::prelude::*;
 
 use super::Global;
 use super::error::{CliResult, Failure};
+use crate::nodes::permissions::User;
 
 /// The client file that `graven dev` creates in the working directory.
 const DEV_CLIENT_FILE: &str = "graven-dev/client.toml";
@@ -248,7 +249,10 @@ pub(crate) fn node_config(file: &Path) -> CliResult<NodeConfig> {
     if file.is_dir() {
         return Err(Failure::config(format!("{} is a directory; name the node's graven.toml in it", file.display())));
     }
-    NodeConfig::load(file).map_err(Failure::config)
+    NodeConfig::load(file).map_err(|error| match User::ThisProcess.check_file(file) {
+        Some(denied) => denied.failure(error),
+        None => Failure::config(error),
+    })
 }
 
 /// The error for a data directory that the running process `pid` has locked. `next` is the advice

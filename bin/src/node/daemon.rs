@@ -165,7 +165,8 @@ impl PidFile {
     /// Best effort: the directory may be read-only, the disk full, or the file owned by root.
     fn write(&self) {
         let path = self.0.clone();
-        match with_timeout(PID_FILE_TIMEOUT, || std::fs::write(path, format!("{}\n", std::process::id()))) {
+        let line = format!("{}\n", std::process::id());
+        match with_timeout(PID_FILE_TIMEOUT, move || graven_wal::owner::write(&path, line.as_bytes())) {
             Some(Ok(())) => {}
             Some(Err(cause)) => {
                 warn!("cannot write {}: {cause}; the node runs without it", self.0.display());

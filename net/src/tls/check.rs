@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::CertificateDer;
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error};
 
@@ -97,12 +98,14 @@ pub fn check<P: AsRef<Path>>(files: impl IntoIterator<Item = P>) -> Result<Vec<C
 #[must_use]
 pub fn was_issued_by(file: &Path, authorities: &str) -> bool {
     let Ok(authorities) = parse_certificates(file, authorities.as_bytes()) else { return false };
-    read_small(file).and_then(|pem| parse_certificates(file, &pem)).is_ok_and(|links| {
-        links
-            .iter()
-            .filter_map(|link| dates(link).ok())
-            .any(|dates| chain::verify(&links, &authorities, dates.not_after).is_ok())
-    })
+    let links = read_small(file).and_then(|pem| parse_certificates(file, &pem));
+    links.is_ok_and(|links| has_vouched(&authorities, &links))
+}
+
+/// Whether the chain `links` was valid under one of the `authorities` until a link expired.
+pub(super) fn has_vouched(authorities: &[CertificateDer<'static>], links: &[CertificateDer<'static>]) -> bool {
+    let mut expiries = links.iter().filter_map(|link| Some(dates(link).ok()?.not_after));
+    expiries.any(|at| chain::verify(links, authorities, at).is_ok())
 }
 
 /// The purpose of the leaf (non-CA) certificates in the checked files.

@@ -28,6 +28,7 @@ mod key;
 mod lifetime;
 #[cfg(feature = "peer")]
 mod port;
+mod presented;
 mod reload;
 mod signature;
 mod signer;
@@ -52,6 +53,8 @@ pub use lifetime::{Dates, Drain};
 pub(crate) use lifetime::{next_renewal, retirement};
 #[cfg(feature = "peer")]
 pub use port::{InUse, Port, PortFiles, PortTls, Purpose};
+#[doc(hidden)]
+pub use presented::PresentedChain;
 pub use signature::{SignatureError, authorities_in, check_authority, check_chain, check_signature};
 pub use signer::{CLUSTER_ID, OutsideRoot, Signer};
 pub use time::UnixTime;

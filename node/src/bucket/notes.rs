@@ -100,7 +100,7 @@ impl ChecksummedFile {
             return;
         }
 
-        match fs::write(&self.path, format!("{}\n{text}", checksum(&text))) {
+        match graven_wal::owner::write(&self.path, format!("{}\n{text}", checksum(&text)).as_bytes()) {
             Ok(()) => self.text = text,
             Err(cause) => debug!("cannot write {}: {cause}", self.path.display()),
         }

@@ -8,6 +8,8 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
 
+use graven_wal::owner;
+
 /// Replaces or creates a file. The file gets `mode`, narrowed by the umask.
 ///
 /// # Errors
@@ -38,7 +40,7 @@ fn replace(path: &Path, bytes: &[u8], mode: u32, original: Option<&Metadata>) ->
 
     // An interrupted run may have left the temporary file.
     let _ = fs::remove_file(&temporary);
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+    let mut file = owner::create_new(Path::new(&temporary), fs::OpenOptions::new().write(true).mode(mode))?;
     if let Some(original) = original {
         let _ = fchown(&file, Some(original.uid()), Some(original.gid()));
         // Restore the original file's mode, which the umask may have narrowed. Do so only if the

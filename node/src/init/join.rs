@@ -12,7 +12,9 @@ use graven_net::tls::{self, CertReport, Signer};
 use graven_wal::{Disk as _, Identity, RealDisk};
 
 use super::running_retention::RunningRetention;
-use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree};
+use super::{
+    InitError, NewNode, Setting, give_to_owner, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree,
+};
 use crate::config::NodeConfig;
 use crate::disk::dir_entries::names_in;
 use crate::disk::replace_file::replace_file;
@@ -48,6 +50,16 @@ pub struct JoinFiles {
     pub node_file: PathBuf,
 }
 
+/// What the running members have told about their cluster. It overrides the cluster's directory,
+/// which may be an outdated copy.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct Confirmed {
+    pub retention: RunningRetention,
+    /// The highest id that any member has had; 0 if unknown.
+    pub newest_id: u64,
+}
+
 impl JoiningNode {
     /// Creates the joining node's directory inside the cluster directory, named after the node.
     /// With an external certificate authority, the node gets the signing request `node.csr` in
@@ -57,12 +69,12 @@ impl JoiningNode {
     /// [`InitError`]. Existing nodes' files are unchanged, but the node id allocated for this
     /// attempt may be used up.
     pub fn create(&self) -> Result<JoinFiles, InitError> {
-        self.create_with(&RunningRetention::default())
+        self.create_with(&Confirmed::default())
     }
 
-    /// Like [`JoiningNode::create`], with the retention of the running members.
+    /// Like [`JoiningNode::create`], with what the running members have confirmed.
     #[doc(hidden)]
-    pub fn create_with(&self, running: &RunningRetention) -> Result<JoinFiles, InitError> {
+    pub fn create_with(&self, running: &Confirmed) -> Result<JoinFiles, InitError> {
         let home = self.home();
         if !is_free(&home).map_err(InitError::io("look at", &home))? {
             return Err(InitError::Exists { path: home });
@@ -77,12 +89,12 @@ impl JoiningNode {
     /// # Errors
     /// As [`JoiningNode::create`]; also if a node runs in that directory.
     pub fn create_in_place(&self) -> Result<(JoinFiles, Option<PathBuf>), InitError> {
-        self.create_in_place_with(&RunningRetention::default())
+        self.create_in_place_with(&Confirmed::default())
     }
 
-    /// Like [`JoiningNode::create_in_place`], with the retention of the running members.
+    /// Like [`JoiningNode::create_in_place`], with what the running members have confirmed.
     #[doc(hidden)]
-    pub fn create_in_place_with(&self, running: &RunningRetention) -> Result<(JoinFiles, Option<PathBuf>), InitError> {
+    pub fn create_in_place_with(&self, running: &Confirmed) -> Result<(JoinFiles, Option<PathBuf>), InitError> {
         let home = self.home();
         if is_free(&home).map_err(InitError::io("look at", &home))? {
             return Ok((self.create_with(running)?, None));
@@ -149,7 +161,7 @@ impl JoiningNode {
     }
 
     /// Writes the node's files under a temporary name, and returns the node's id.
-    fn stage(&self, running: &RunningRetention) -> Result<u64, InitError> {
+    fn stage(&self, running: &Confirmed) -> Result<u64, InitError> {
         Setting::check_zones(&self.settings, std::slice::from_ref(&self.node))?;
         let ca = self.dir.join("ca");
         if !ca.is_dir() {
@@ -157,19 +169,20 @@ impl JoiningNode {
         }
 
         let signer = Signer::load(&ca)?;
-        let id = self.take_id(&ca)?;
+        let id = self.take_id(&ca, running.newest_id)?;
         let staging = self.staging();
         remove(&staging, fs::remove_dir_all)?;
 
         let identity = Identity { cluster: signer.cluster(), node: id, incarnation: rand::random() };
         let mut settings = self.shared_settings();
-        running.apply(&mut settings);
+        running.retention.apply(&mut settings);
         // A node that other hosts can reach needs TLS, even if the nodes on this machine run
         // without TLS.
         settings.retain(|setting| setting.key != "http.plain" || self.node.is_local());
         settings.extend(self.settings.iter().cloned());
 
         stage_node(&staging, &signer, &self.node, identity, &settings, &[])?;
+        give_to_owner(&staging, &self.home());
         sync_tree(&staging)?;
         Ok(id)
     }
@@ -182,7 +195,7 @@ impl JoiningNode {
     }
 
     /// Allocates the next node id, and records it durably so that it is never reused.
-    fn take_id(&self, ca: &Path) -> Result<u64, InitError> {
+    fn take_id(&self, ca: &Path, confirmed: u64) -> Result<u64, InitError> {
         let file = ca.join(NEWEST_FILE);
         let written = match fs::read_to_string(&file) {
             Ok(text) => text.trim_start_matches('\u{feff}').trim().parse::<u64>().map_err(|_| {
@@ -195,7 +208,7 @@ impl JoiningNode {
             Err(error) => return Err(InitError::io("read", &file)(error)),
         };
 
-        let id = written.max(self.highest_id()) + 1;
+        let id = written.max(self.highest_id()).max(confirmed) + 1;
         replace_file(&file, format!("{id}\n").as_bytes(), 0o666).map_err(InitError::io("write", &file))?;
         Ok(id)
     }

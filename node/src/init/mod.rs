@@ -28,6 +28,7 @@ use graven_net::tls::{Authority, AuthorityError, Holder, Role, Signer};
 use graven_net::wall_clock::now_ms;
 use graven_protocol::zones::check_zone;
 use graven_replica::membership::{Member, MemberRole, Members, MembersError, NEWEST_LEVEL};
+use graven_wal::owner::{self, Owner};
 use graven_wal::{CreateError, Identity, LogBase, Options, RealDisk, Wal};
 
 use self::certify::certify;
@@ -336,6 +337,10 @@ impl NewCluster {
     /// Durably moves the new cluster's files from the staging directory into the cluster's
     /// directory.
     fn put_in_place(&self, staging: &Path, cluster: u128) -> Result<Created, InitError> {
+        // Only the nodes' directories: the authority's key stays with whoever has made it.
+        for node in &self.nodes {
+            give_to_owner(&staging.join(&node.name), &self.dir.join(&node.name));
+        }
         sync_tree(staging)?;
 
         // Mark the point of no return. After a crash before this marker file exists, the next run
@@ -617,7 +622,7 @@ fn is_free(path: &Path) -> io::Result<bool> {
 /// Writes a new file, readable by all users, and syncs it.
 fn write_file(path: &Path, bytes: &[u8]) -> Result<(), InitError> {
     let write = || -> io::Result<()> {
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(path)?;
+        let mut file = owner::create_new(path, fs::OpenOptions::new().write(true).mode(0o644))?;
         file.write_all(bytes)?;
         file.sync_all()
     };
@@ -629,6 +634,14 @@ fn remove<'a>(path: &'a Path, how: fn(&'a Path) -> io::Result<()>) -> Result<(),
     match how(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(InitError::io("remove", path)(error)),
         _ => Ok(()),
+    }
+}
+
+/// Gives the files that root has made in `staged` to the owner of their `place`. If that does not
+/// exist yet, they go to the owner of the directory above it.
+fn give_to_owner(staged: &Path, place: &Path) {
+    if let Some(owner) = place.ancestors().find(|dir| dir.exists()).and_then(Owner::of) {
+        owner.give_tree(staged);
     }
 }
 
@@ -653,10 +666,10 @@ fn copy_into(from: &Path, to: &Path) -> io::Result<()> {
         let source = from.join(&name);
         let copy = to.join(&name);
         if source.is_dir() {
-            fs::create_dir(&copy)?;
+            owner::create_dir(&copy)?;
             copy_into(&source, &copy)?;
         } else {
-            let file = fs::File::create_new(&copy)?;
+            let file = owner::create_new(&copy, fs::File::options().write(true))?;
             fs::copy(&source, &copy)?;
             file.sync_all()?;
         }

@@ -17,8 +17,9 @@
 //! 6. Rename the staging directory to `recovered-<n>`, beside the configuration.
 //! 7. Remove the journal.
 
-use std::fs;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use graven_net::tls::{self, OutsideRoot, Signer};
 use graven_net::wall_clock::now_ms;
@@ -29,13 +30,13 @@ use graven_replica::membership::{Member, MemberRole, MembersError};
 use graven_snapshot::CheckpointError;
 use graven_snapshot::body::BodyError;
 use graven_wal::repair::{Marker, MarkerError};
-use graven_wal::{AppendError, Identity, OpenError, Options, RealDisk, change_identity, inspect};
+use graven_wal::{AppendError, Identity, OpenError, Options, RealDisk, change_identity, inspect, owner};
 
 use super::join::NEWEST_FILE;
 use super::survivor::{self, SurvivorLog, Tokens};
 use super::{
-    CLIENT_FILE, InitError, NewNode, make_dir, remove, sync_dir, sync_tree, write_client_files, write_file,
-    write_node_certificates,
+    CLIENT_FILE, InitError, NewNode, give_to_owner, make_dir, remove, sync_dir, sync_tree, write_client_files,
+    write_file, write_node_certificates,
 };
 use crate::config::{NodeConfig, split_address};
 
@@ -319,6 +320,7 @@ impl RecoveryDir {
 
         sync_tree(at)?;
         signer.save(at.join("ca"))?;
+        give_to_owner(at, &self.home);
         sync_tree(at)?;
         sync_dir(&self.home)
     }
@@ -416,9 +418,15 @@ pub fn newest_place(home: &Path) -> Option<PathBuf> {
     places(home).into_iter().max_by_key(|(number, _)| *number).map(|(_, path)| path)
 }
 
-/// Copies a file with its permissions and syncs the copy. The caller must sync the target
+/// Copies a file with its permissions to a new one, and syncs the copy. The caller must sync the target
 /// directory.
 fn copy(from: &Path, to: &Path) -> Result<(), InitError> {
-    fs::copy(from, to).map_err(InitError::io("copy", from))?;
-    fs::File::open(to).and_then(|file| file.sync_all()).map_err(InitError::io("sync", to))
+    let mut source = fs::File::open(from).map_err(InitError::io("copy", from))?;
+    let mut write = || {
+        let mut file = owner::create_new(to, fs::File::options().write(true).mode(0o600))?;
+        file.set_permissions(source.metadata()?.permissions())?;
+        io::copy(&mut source, &mut file)?;
+        file.sync_all()
+    };
+    write().map_err(InitError::io("write", to))
 }

@@ -40,6 +40,12 @@ impl RunningRetention {
         }
     }
 
+    /// The settings in which `self` would keep less than `other`.
+    pub fn shorter_than(&self, other: &RunningRetention) -> Vec<&'static str> {
+        let is_shorter = |key| other.limits.get(key).is_some_and(|limit| self.limits[key] < *limit);
+        self.limits.keys().copied().filter(|key| is_shorter(*key)).collect()
+    }
+
     /// Replaces the limits in `settings`, which were copied from a file.
     pub(super) fn apply(&self, settings: &mut Vec<Setting>) {
         for (&key, &limit) in &self.limits {

@@ -66,7 +66,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
             Response::StreamOpened { id, is_new }
         }
         request => {
-            let audited = audit::change_of(&request);
+            let audited = audit::change_of(&request).filter(|_| !members::adds_a_voter_again(&context.log, &request));
             let node = Arc::clone(context);
             let by = caller.clone();
             let work = Box::pin(async move { change(&node.log, &by, request).await });

@@ -10,7 +10,7 @@ use graven_raft::{Index, NodeId, Tick};
 use graven_replica::disk::restore;
 use graven_replica::{LostEnd, Now, RING_BYTES, Replica, ReplicaConfig, StateError};
 use graven_wal::repair::Marker;
-use graven_wal::{Disk, LogReader, ReadError, RealDisk, SyncMethod, Wal};
+use graven_wal::{Disk, LogReader, ReadError, RealDisk, SyncMethod, Wal, owner};
 use tracing::{info, warn};
 
 use crate::config::{NodeConfig, SyncMode};
@@ -116,7 +116,11 @@ pub fn check_may_start(config: &NodeConfig) -> Result<(), StartError> {
     read_marker(&RealDisk::open(&config.data_dir), config).map(drop)
 }
 
-pub(crate) fn check_certificate(config: &NodeConfig, tls: &TlsIdentity) -> Result<(), StartError> {
+/// Checks that the certificate is that of the configured node.
+///
+/// # Errors
+/// [`StartError::WrongCertificate`].
+pub fn check_certificate(config: &NodeConfig, tls: &TlsIdentity) -> Result<(), StartError> {
     let wrong = |reason: String| StartError::WrongCertificate { file: config.tls.certificate.clone(), reason };
     match tls.current().identity() {
         Certified::Node(node) if node.name != config.name => {
@@ -221,7 +225,7 @@ pub(crate) fn reset_key(config: &NodeConfig) -> Option<ResetKey> {
     }
 
     let key: [u8; 32] = rand::random();
-    let written = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
+    let written = owner::open_or_create(&path, std::fs::OpenOptions::new().write(true).truncate(true).mode(0o600));
     match written.and_then(|mut file| file.write_all(&key)) {
         Ok(()) => Some(ResetKey(key)),
         Err(cause) => {

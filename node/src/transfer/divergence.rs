@@ -266,7 +266,8 @@ pub(crate) fn note(data_dir: &Path, alarm: &Alarm) {
     let dir = data_dir.to_owned();
     let words = alarm.to_string();
     let write = move || {
-        let mut file = std::fs::File::create(dir.join(MARK))?;
+        let mut file =
+            graven_wal::owner::open_or_create(&dir.join(MARK), std::fs::File::options().write(true).truncate(true))?;
         writeln!(file, "{words}")?;
         file.sync_all()?;
         std::fs::File::open(dir)?.sync_all()

@@ -176,6 +176,10 @@ impl NodeStatus {
     /// Key in the map [`NodeStatus::more`], added by `Client::status`. Its value says whether the
     /// leader counts the node as a member of the cluster; `None` if the leader did not answer.
     pub const MEMBER: &str = "member";
+    /// Key in the map [`NodeStatus::more`], added by `Client::status`. Its value is the id of the
+    /// member with the node's name. It differs from the node's id if the node answers in that
+    /// member's place.
+    pub const MEMBER_ID: &str = "member_id";
     /// Key in the map [`NodeStatus::more`], added by `Client::status`. Its value says why the node
     /// did not answer this client.
     pub const UNREACHABLE_REASON: &str = "unreachable_reason";

@@ -11,6 +11,7 @@
 
 pub(crate) mod checkpoint;
 pub mod jobs;
+pub mod proven_release;
 pub(crate) mod queue;
 pub(crate) mod recovery_mode;
 pub mod restore;

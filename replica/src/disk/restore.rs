@@ -7,6 +7,7 @@ use graven_snapshot::{Checkpoint, CheckpointError, Flaw};
 use graven_wal::{Disk, LogReader, ReadError, Recovered};
 
 use crate::disk::checkpoint::{State, StateError};
+use crate::disk::proven_release::{LogExtent, proven_release};
 use crate::disk::restored::{DurableCheckpoint, Restored, StatesKept};
 use crate::membership::Members;
 
@@ -31,7 +32,7 @@ pub enum RestoreError {
     Headless { first: u64 },
     /// The log begins later than its recorded start, so segment files have gone missing.
     #[error(
-        "the log begins at entry {first}, but only the entries up to {released} were released: files are missing; put them back"
+        "the log begins at entry {first}, but the file `released` accounts only for those up to {released}: files are missing; put them back"
     )]
     FilesMissing { first: u64, released: u64 },
     /// A checkpoint covers entries that are missing from the log, although they were once durable
@@ -70,9 +71,17 @@ pub fn restore<D: Disk>(
     recovered: &Recovered,
     reader: &LogReader,
 ) -> Result<(Restored, SetAside), RestoreError> {
-    let released = Index(graven_snapshot::released(disk)?.index);
-    if Index(recovered.base.index) > released {
-        return Err(RestoreError::FilesMissing { first: recovered.first_index, released: released.0 });
+    let released = graven_snapshot::released(disk)?;
+    if recovered.base.index > released.index {
+        let log = LogExtent {
+            cluster: recovered.identity.cluster,
+            base: recovered.base,
+            known_commit: recovered.known_commit,
+            last_index: recovered.last_index,
+        };
+        let missing = RestoreError::FilesMissing { first: recovered.first_index, released: released.index };
+        let proven = proven_release(disk, log, &released, |index| reader.frame(index).ok()).ok_or(missing)?;
+        graven_snapshot::note_released(disk, proven.index, Some(proven))?;
     }
 
     graven_snapshot::settle(disk, recovered.base.index)?;

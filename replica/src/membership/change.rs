@@ -22,7 +22,9 @@ use super::{Member, MemberRole, Members};
 pub enum ChangeRefused {
     #[error("no member is called {name}; the members are {}", .known.join(", "))]
     Unknown { name: String, known: Vec<String> },
-    #[error("a member is called {name} already, with id {id}; make the new node's directory with another name")]
+    #[error(
+        "a member is called {name} already, with id {id}; if its disk is lost, run `graven member replace {name} {name}`"
+    )]
     NameTaken { name: String, id: u64 },
     #[error("{address} is the address of {name}; each node needs its own")]
     AddressTaken { address: String, name: String },

@@ -25,6 +25,7 @@ use crate::storage::btrfs;
 use crate::storage::direct::{direct_alignment, is_refusal, knows_direct, no_direct};
 use crate::storage::inode::names_file;
 use crate::storage::map::FileMap;
+use crate::storage::owner;
 use crate::storage::sync_watch::noted;
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
@@ -455,7 +456,7 @@ impl Disk for RealDisk {
 
     fn create(&self, name: &str, mode: WriteMode) -> io::Result<RealFile> {
         self.check_direct(mode)?;
-        let file = Self::options(mode).create_new(true).open(self.absolute.join(name))?;
+        let file = owner::create_new(&self.absolute.join(name), &Self::options(mode))?;
         #[cfg(target_os = "linux")]
         btrfs::overwrite_in_place(&file);
         Ok(RealFile::new(file, mode))
@@ -511,7 +512,7 @@ impl Disk for RealDisk {
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
-        match std::fs::create_dir(self.absolute.join(name)) {
+        match owner::create_dir(&self.absolute.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => Ok(()),
         }
@@ -532,8 +533,7 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, name: &str) -> Result<RealLock, LockError> {
-        let file =
-            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(self.absolute.join(name))?;
+        let file = owner::open_or_create(&self.absolute.join(name), &Self::options(WriteMode::Buffered))?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(Errno::WOULDBLOCK) => return Err(LockError::Held { pid: Self::holder(&file) }),

@@ -8,6 +8,8 @@ pub(crate) mod disk;
 pub(crate) mod inode;
 pub(crate) mod map;
 #[doc(hidden)]
+pub mod owner;
+#[doc(hidden)]
 pub mod raw;
 pub(crate) mod space_wait;
 pub(crate) mod sync_watch;

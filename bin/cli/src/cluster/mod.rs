@@ -3,5 +3,6 @@
 pub(crate) mod doctor;
 pub(crate) mod member;
 pub(crate) mod space;
+pub(crate) mod standing;
 pub(crate) mod status;
 pub(crate) mod transfer;

@@ -18,6 +18,7 @@ use serde_json::json;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::standing::Standing;
 use crate::Global;
 use crate::context::{self, Signals};
 use crate::error::{CliResult, ErrorCode, Failure};
@@ -102,7 +103,8 @@ pub(crate) async fn cluster_status(global: &Global, client: &mut Option<Client>)
 /// client library sets.
 fn only_known(node: &mut NodeStatus, fields: &[StatusField]) {
     let mut reported = std::mem::take(&mut node.more);
-    let names = fields.iter().map(|field| field.name).chain([NodeStatus::MEMBER, NodeStatus::UNREACHABLE_REASON]);
+    let of_client = [NodeStatus::MEMBER, NodeStatus::MEMBER_ID, NodeStatus::UNREACHABLE_REASON];
+    let names = fields.iter().map(|field| field.name).chain(of_client);
     node.more = names.map(|name| (name.to_owned(), reported.remove(name).flatten())).collect();
 }
 
@@ -113,9 +115,11 @@ pub(crate) fn text_of<'a>(node: &'a NodeStatus, field: &str) -> Option<&'a str> 
     }
 }
 
-/// Whether the leader reports that the node is not a member: it was removed, or not added yet.
-pub(crate) fn is_no_member(node: &NodeStatus) -> bool {
-    node.more.get(NodeStatus::MEMBER) == Some(&Some(NodeValue::Flag(false)))
+pub(crate) fn number_of(node: &NodeStatus, field: &str) -> Option<u64> {
+    match node.more.get(field)? {
+        Some(NodeValue::Number(number)) => Some(*number),
+        _ => None,
+    }
 }
 
 /// The status field with the peers that the node cannot reach, and the reasons.
@@ -171,7 +175,7 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
     let warnings = warnings(status, leader);
     let cursors =
         if cursors.is_empty() { String::new() } else { format!("\n{}", crate::records::cursors::table(cursors)) };
-    out.text(&format!("cluster {id}, leader {leader}\n{}{warnings}{cursors}", table(&status.nodes, STATUS_FIELDS)))
+    out.text(&format!("cluster {id}, leader {leader}\n{}{warnings}{cursors}", table(status, STATUS_FIELDS)))
 }
 
 /// The warnings and notes below the table of nodes, one per line.
@@ -181,8 +185,6 @@ fn warnings(status: &ClusterStatus, leader: &str) -> String {
     let node_checks = [
         commit_problem,
         machine_problem,
-        no_member,
-        unreachable,
         unreachable_peers,
         certificate_problem,
         stopped,
@@ -191,7 +193,8 @@ fn warnings(status: &ClusterStatus, leader: &str) -> String {
         lacks_archive,
         crate::recovery::bucket::needs_bucket,
     ];
-    let warnings = node_checks.into_iter().flat_map(|check| nodes.iter().filter_map(check));
+    let warnings = nodes.iter().filter_map(|node| standing(node, status));
+    let warnings = warnings.chain(node_checks.into_iter().flat_map(|check| nodes.iter().filter_map(check)));
     let warnings = warnings.chain(nodes.iter().filter_map(|node| certificate_expires(node, now)));
     let warnings = warnings.chain(open_transactions(status).map(|(what, _)| what));
     let warnings = warnings.chain(zones(nodes));
@@ -204,21 +207,27 @@ fn warnings(status: &ClusterStatus, leader: &str) -> String {
     warnings.map(|warning| warning + "\n").collect()
 }
 
-/// Warns of a node that is not a member of the cluster, but is running or is listed in the client
-/// file.
-fn no_member(node: &NodeStatus) -> Option<String> {
-    let next = if node.reachable {
-        "stop it if it was removed, else `graven member add` adds it"
-    } else {
-        "if it was removed, take it out of the endpoints of the client's file"
-    };
-    is_no_member(node).then(|| format!("{} is no member of the cluster; {next}", node.name))
-}
-
-/// Explains why a member does not answer. `None` if another warning already covers the node.
-fn unreachable(node: &NodeStatus) -> Option<String> {
-    let is_expected = is_no_member(node) || node.trouble.is_some();
-    text_of(node, NodeStatus::UNREACHABLE_REASON).filter(|_| !is_expected).map(str::to_owned)
+/// Explains why a node does not count as a member. `None` if it does, or if another warning covers
+/// it.
+fn standing(node: &NodeStatus, cluster: &ClusterStatus) -> Option<String> {
+    let name = &node.name;
+    match Standing::of(node, cluster) {
+        Standing::NoMember => {
+            let next = if node.reachable {
+                "stop it if it was removed, else `graven member add` adds it"
+            } else {
+                "if it was removed, take it out of the endpoints of the client's file"
+            };
+            Some(format!("{name} is no member of the cluster; {next}"))
+        }
+        Standing::Unreachable if node.trouble.is_none() => {
+            text_of(node, NodeStatus::UNREACHABLE_REASON).map(str::to_owned)
+        }
+        other => {
+            let remedy = other.remedy(name, cluster)?;
+            Some(format!("the other nodes refuse {name}: {}; {remedy}", node.trouble.as_ref()?))
+        }
+    }
 }
 
 fn unreachable_peers(node: &NodeStatus) -> Option<String> {
@@ -321,26 +330,18 @@ fn certificate_expires(node: &NodeStatus, now: OffsetDateTime) -> Option<String>
 /// do not report an approaching expiry themselves.
 const EXPIRES_SOON: time::Duration = time::Duration::days(30);
 
-fn table(nodes: &[NodeStatus], fields: &[StatusField]) -> String {
+fn table(cluster: &ClusterStatus, fields: &[StatusField]) -> String {
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let number = |value: Option<u64>| or_dash(value.map(|value| value.to_string()));
     let size = |value: Option<u64>| or_dash(value.map(human_size));
     let shown = || fields.iter().filter_map(|field| Some((field.name, field.heading?)));
 
-    let rows = nodes.iter().map(|node| {
+    let rows = cluster.nodes.iter().map(|node| {
         let more = shown().map(|(name, _)| or_dash(node.more.get(name).and_then(Option::as_ref).map(plain)));
         let row = [
             node.name.clone(),
             word(&node.role),
-            if let Some(state) = text_of(node, MACHINE_STATE).filter(|_| node.state == Some(NodeState::Ok)) {
-                state.to_owned()
-            } else if node.reachable {
-                word(&node.state)
-            } else if is_no_member(node) {
-                "no member".to_owned()
-            } else {
-                "unreachable".to_owned()
-            },
+            state(node, cluster),
             number(node.term),
             number(node.commit_index),
             number(node.durable_index),
@@ -356,6 +357,13 @@ fn table(nodes: &[NodeStatus], fields: &[StatusField]) -> String {
     let head = ["NAME", "ROLE", "STATE", "TERM", "COMMIT", "DURABLE", "OFFSETS", "SIZE", "FREE", "UP", "CLIENTS"];
     let head: Vec<&str> = head.into_iter().chain(shown().map(|(_, heading)| heading)).collect();
     out::table(&head, 3..=9, rows)
+}
+
+/// The column STATE. Only a node that counts towards a majority is `ok`.
+fn state(node: &NodeStatus, cluster: &ClusterStatus) -> String {
+    let has_own_fault = node.state.is_some_and(|state| state != NodeState::Ok);
+    let fault = Standing::of(node, cluster).word().or_else(|| text_of(node, MACHINE_STATE));
+    fault.filter(|_| !has_own_fault).map_or_else(|| word(&node.state), str::to_owned)
 }
 
 fn plain(value: &NodeValue) -> String {
@@ -384,6 +392,28 @@ fn human_time(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn alone(node: &NodeStatus) -> ClusterStatus {
+        ClusterStatus { cluster_id: None, leader: None, nodes: vec![node.clone()] }
+    }
+
+    #[test]
+    fn a_node_that_the_leader_does_not_reach_is_not_ok() {
+        let member = |id: u64| {
+            let unreachable = NodeStatus::unreachable(format!("n{id}"), None);
+            let state = Some(NodeState::Ok);
+            let mut node = NodeStatus { id: Some(id), reachable: true, state, term: Some(2), ..unreachable };
+            node.more.insert(NodeStatus::MEMBER_ID.to_owned(), Some(NodeValue::Number(id)));
+            node
+        };
+        let mut nodes = [1, 2, 12].map(member).to_vec();
+        nodes[0].more.insert(UNREACHABLE_PEERS.to_owned(), Some(NodeValue::Text("n12 at h:1: no answer".into())));
+        let cluster = ClusterStatus { cluster_id: None, leader: Some("n1".to_owned()), nodes };
+
+        let states = Vec::from_iter(cluster.nodes.iter().map(|node| state(node, &cluster)));
+
+        assert_eq!(states, ["ok", "ok", "cut off"]);
+    }
 
     #[test]
     fn certificate_is_reported_in_its_last_month() {
@@ -421,12 +451,11 @@ mod tests {
         let reason = NodeValue::Text("node n2 at h:1 does not answer".to_owned());
         node.more.insert(NodeStatus::UNREACHABLE_REASON.to_owned(), Some(reason));
         node.more.insert(UNREACHABLE_PEERS.to_owned(), None);
-        assert_eq!(unreachable(&node).as_deref(), Some("node n2 at h:1 does not answer"));
-        assert_eq!((no_member(&node), unreachable_peers(&node)), (None, None));
+        assert_eq!(standing(&node, &alone(&node)).as_deref(), Some("node n2 at h:1 does not answer"));
+        assert_eq!(unreachable_peers(&node), None);
         node.more.insert(NodeStatus::MEMBER.to_owned(), Some(NodeValue::Flag(false)));
-        assert_eq!(unreachable(&node), None);
-        assert!(no_member(&node).is_some_and(|line| line.starts_with("n2 is no member")));
-        assert!(table(&[node.clone()], &[]).contains("no member"));
+        assert!(standing(&node, &alone(&node)).is_some_and(|line| line.starts_with("n2 is no member")));
+        assert!(table(&alone(&node), &[]).contains("no member"));
         let peers = "n3 at h:5: its host name does not resolve".to_owned();
         node.more.insert(UNREACHABLE_PEERS.to_owned(), Some(NodeValue::Text(peers)));
         let line = unreachable_peers(&node).expect("it says so");
@@ -435,7 +464,7 @@ mod tests {
 
     #[test]
     fn table_has_a_line_for_every_node() {
-        let text = table(&[NodeStatus::unreachable("n1", Some("127.0.0.1:5471".to_owned()))], STATUS_FIELDS);
+        let text = table(&alone(&NodeStatus::unreachable("n1", Some("127.0.0.1:5471".to_owned()))), STATUS_FIELDS);
         assert_eq!(text.lines().count(), 2);
         assert!(text.contains("unreachable"), "{text}");
     }
@@ -448,7 +477,7 @@ mod tests {
             .map(|(name, number)| (name.to_owned(), Some(NodeValue::Number(number))))
             .into();
         only_known(&mut node, &fields);
-        let text = table(std::slice::from_ref(&node), &fields);
+        let text = table(&alone(&node), &fields);
         assert!(text.lines().next().is_some_and(|line| line.ends_with("NEWER")), "{text}");
         let status = ClusterStatus { cluster_id: None, leader: None, nodes: vec![node] };
         let json = serde_json::to_value(&status).expect("JSON");

@@ -1,22 +1,22 @@
 //! `graven init`: creates the files of a new cluster or node.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::Args;
-use graven_net::client::{Client, ClientConfig, NodeStatus};
+use graven_net::client::NodeStatus;
 use graven_net::tls::{OutsideRoot, Signer};
-use graven_node::init::join::JoiningNode;
+use graven_node::init::join::{Confirmed, JoiningNode};
 use graven_node::init::{Created, InitError, NewCluster, NewNode, Setting};
-use graven_node::internals::{RunningRetention, SHARED_SETTINGS};
+use graven_node::internals::{NEWEST_NODE_ID, SHARED_SETTINGS};
 use serde_json::{Value, json};
 
 use crate::Global;
-use crate::cluster::status::text_of;
-use crate::context::{self, quoted};
+use crate::cluster::status::{number_of, text_of};
+use crate::context::quoted;
 use crate::error::{CliResult, Failure};
 use crate::out::{self, note};
 use crate::security::certs::requests;
+use crate::security::certs::running::confirmed_nodes;
 
 /// Create the certificates, configurations and data directories of a new cluster
 #[derive(Debug, Args)]
@@ -86,8 +86,11 @@ impl Init {
         let source = joining.settings_file().map(|file| file.display().to_string());
 
         // A node's directory can also be made while the cluster is down or out of reach.
-        let answers = context::block_on(global, ask_members(&joining.dir, global));
-        let (running, members) = running_retention(answers.as_deref().unwrap_or_default());
+        let answers = match Signer::load(joining.dir.join("ca")) {
+            Ok(signer) => confirmed_nodes(&joining.dir, &signer, global)?,
+            Err(cause) => Err(Failure::config(cause)),
+        };
+        let (running, members) = confirmed_by(answers.as_deref().unwrap_or_default());
         let created = if self.replace {
             joining.create_in_place_with(&running)
         } else {
@@ -151,17 +154,19 @@ impl Init {
     }
 }
 
-/// The retention of `members`, and the names of those that have reported it.
-fn running_retention(members: &[NodeStatus]) -> (RunningRetention, Vec<String>) {
-    let mut running = RunningRetention::default();
+/// What `nodes` tell about their cluster, and the names of those that have reported their settings.
+fn confirmed_by(nodes: &[NodeStatus]) -> (Confirmed, Vec<String>) {
+    let mut confirmed = Confirmed::default();
     let mut names = Vec::new();
-    for member in members {
-        if let Some(settings) = text_of(member, SHARED_SETTINGS) {
-            running.add(settings);
-            names.push(member.name.clone());
+    for node in nodes {
+        if let Some(settings) = text_of(node, SHARED_SETTINGS) {
+            confirmed.retention.add(settings);
+            names.push(node.name.clone());
         }
+        let ids = [number_of(node, NEWEST_NODE_ID), node.id].into_iter().flatten();
+        confirmed.newest_id = ids.fold(confirmed.newest_id, u64::max);
     }
-    (running, names)
+    (confirmed, names)
 }
 
 fn warn_of_unconfirmed(node_file: &Path, failure: Option<Failure>) {
@@ -175,22 +180,6 @@ fn warn_of_unconfirmed(node_file: &Path, failure: Option<Failure>) {
         node_file.display()
     ));
 }
-
-async fn ask_members(dir: &Path, global: &Global) -> CliResult<Vec<NodeStatus>> {
-    let cluster = Signer::load(dir.join("ca")).map_err(Failure::config)?.cluster();
-    let file = global.client.clone().unwrap_or_else(|| dir.join("client.toml"));
-    let mut config = ClientConfig::load(&file).map_err(Failure::config)?;
-    config.timeout = global.timeout.min(MEMBERS_TIMEOUT);
-
-    let status = Client::connect_over_quic(config).await?.status().await;
-    if status.cluster_id.is_some_and(|id| id != format!("{cluster:032x}")) {
-        return Err(Failure::config(format!("{} leads to another cluster", file.display())));
-    }
-    Ok(status.nodes)
-}
-
-/// How long `init --join` waits for a connection to a member: several round trips on a long path.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ClusterFiles {
     /// Builds the new cluster's description from the options. `address` is `--address`, which is

@@ -167,7 +167,7 @@ impl Writer {
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    File::options().append(true).create(true).open(path)
+    graven_wal::owner::open_or_create(path, File::options().append(true))
 }
 
 /// Writes all of `line`, waiting while a pipe is full. Returns `false` on an error such as a closed

@@ -11,11 +11,14 @@ use graven_node::init::recover::newest_place;
 use graven_node::start::daemon::{DaemonError, Options};
 use graven_node::{Fatal, StartError};
 use graven_replica::Alarm;
+use graven_snapshot::RELEASED_FILE;
 use graven_wal::{OpenError, RealDisk, change_identity};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::prelude::*;
 
+use super::credentials;
 use super::node_log::{self, NodeLog};
+use super::permissions::User;
 use crate::Global;
 use crate::context::{in_use, node_config, quoted};
 use crate::error::{CliResult, ErrorCode, Failure, line_of};
@@ -69,7 +72,6 @@ impl Start {
             return Err(Failure::config(format!("{dir}: a recovery was interrupted; run `{again}` again, {options}")));
         }
 
-        let data_dir = config.data_dir.clone();
         let replacement = Replacement::of(&config);
         // Each TCP connection needs a file descriptor, and the default limit is low.
         raise_open_files_limit();
@@ -78,17 +80,27 @@ impl Start {
         options.on_hangup = Some(node_log::reopen);
         options.lines_dropped = Some(node_log::dropped);
         let daemon = global.daemon.ok_or_else(|| Failure::internal("this program cannot run a node"))?;
-        daemon(config, options).map_err(|error| failure(&error, &data_dir, &replacement))
+        daemon(config.clone(), options).map_err(|error| failure(&error, &config, &replacement))
     }
 }
 
-fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> Failure {
+fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) -> Failure {
+    if may_be_denied_permission(error)
+        && let Some(denied) = User::ThisProcess.check_node(config)
+    {
+        return denied.failure(error);
+    }
+
+    let data_dir = &config.data_dir;
     match error {
-        DaemonError::Start(StartError::Log { dir, source }) => log_failure(source, dir, replacement),
-        DaemonError::Start(StartError::Tls(_) | StartError::Bucket { .. }) => Failure::config(error),
-        DaemonError::Start(StartError::WrongCertificate { .. }) => {
-            let dir = data_dir.display();
-            replacement.of_missing(format!("{error}; if {dir} is the foreign one of the two"))
+        DaemonError::Start(StartError::Log { source, .. }) => log_failure(source, config, replacement),
+        DaemonError::Start(StartError::Tls(cause)) => match credentials::for_unusable(config, cause) {
+            Some(remedy) => Failure::config(format!("{error}; {remedy}")),
+            None => Failure::config(error),
+        },
+        DaemonError::Start(StartError::Bucket { .. }) => Failure::config(error),
+        DaemonError::Start(StartError::WrongCertificate { file, reason }) => {
+            Failure::config(format!("{}: {reason}; {}", file.display(), credentials::for_foreign(config)))
         }
 
         // A restart cannot fix outdated software or a copied data directory. These errors get exit
@@ -102,6 +114,10 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
         }
 
         DaemonError::Start(StartError::Read { .. } | StartError::Restore { .. }) => replacement.of_damaged(error, ""),
+        DaemonError::Start(StartError::Unmendable { .. }) if !data_dir.join(RELEASED_FILE).exists() => {
+            let lost = format!("the file `{RELEASED_FILE}` is missing too, so trimmed segments count as lost");
+            replacement.of_damaged(format!("{error}; {lost}"), "if you cannot put it back, ")
+        }
         DaemonError::Start(StartError::Unmendable { dir, alone: true, .. }) => {
             let dir = dir.display();
             let next = format!(
@@ -119,6 +135,24 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
         }
 
         _ => Failure::internal(format!("{error} (data directory {})", data_dir.display())),
+    }
+}
+
+/// Whether the error concerns the node's files, and is not about their content for certain.
+fn may_be_denied_permission(error: &DaemonError) -> bool {
+    match error {
+        DaemonError::Start(StartError::Log { source: OpenError::Locked { .. }, .. }) => false,
+        DaemonError::Start(error) => matches!(
+            error,
+            StartError::Tls(_)
+                | StartError::Log { .. }
+                | StartError::Read { .. }
+                | StartError::Restore { .. }
+                | StartError::Mending { .. }
+                | StartError::InDoubt { .. }
+        ),
+        DaemonError::Fatal(error) => matches!(error, Fatal::Log(_)),
+        _ => false,
     }
 }
 
@@ -220,7 +254,8 @@ impl Replacement {
 /// The directory in which the systemd unit `graven@NAME` expects the node's directory `NAME`.
 const SERVICE_DIR: &str = "/var/lib/graven";
 
-fn log_failure(error: &OpenError, data_dir: &Path, replacement: &Replacement) -> Failure {
+fn log_failure(error: &OpenError, config: &NodeConfig, replacement: &Replacement) -> Failure {
+    let data_dir = &config.data_dir;
     let dir = data_dir.display();
     match error {
         OpenError::Missing => replacement.of_missing(format!("{dir} does not exist; is its disk mounted?")),
@@ -228,8 +263,10 @@ fn log_failure(error: &OpenError, data_dir: &Path, replacement: &Replacement) ->
         OpenError::NotALog { .. } => replacement.of_missing(format!("{dir}: {error}")),
         // The cause may be a wrong certificate: an external CA also signs for other clusters, so
         // another cluster's certificate passes the earlier checks.
-        OpenError::WrongCluster { .. } => replacement
-            .of_missing(format!("{dir}: {error}; first make sure that tls.certificate is for this cluster and node")),
+        OpenError::WrongCluster { .. } => {
+            let first = "first make sure that tls.certificate is for this cluster and node";
+            replacement.of_missing(format!("{dir}: {error}; {first}, and if not, {}", credentials::reissue(config)))
+        }
         OpenError::Locked { pid } => in_use(data_dir, *pid, "this node runs already"),
         OpenError::Config { .. }
         | OpenError::NewerVersion { .. }

@@ -17,6 +17,7 @@ use crate::Global;
 use crate::context::{in_use, node_config, quoted};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::nodes::init;
+use crate::nodes::permissions::User;
 use crate::out::{self, note};
 use crate::security::certs::requests;
 
@@ -206,6 +207,10 @@ fn plan_json(survivor: &Survivor, lacks: Option<u64>) -> Value {
 }
 
 fn failure(error: &RecoverError, config: &NodeConfig) -> Failure {
+    if let Some(denied) = User::ThisProcess.check_node(config) {
+        return denied.failure(error);
+    }
+
     let dir = quoted(&config.data_dir);
     let damaged = || {
         let next = format!("nothing was changed; list the damage with `graven wal verify {dir}`");

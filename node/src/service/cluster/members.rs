@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use graven_net::server::{
-    Caller, ErrorCode, Failure, MemberChange, MemberEntry, MemberList, MemberRole as Shown, Response,
+    Caller, ErrorCode, Failure, MemberChange, MemberEntry, MemberList, MemberRole as Shown, Request, Response,
 };
 use graven_protocol::inventory::{ChangeAllowingLoss, ForgetMachine, ListShortfalls, Shortfall};
 use graven_raft::{NodeId, Role, Tick};
@@ -56,6 +56,15 @@ pub(crate) async fn change_members(log: &ReplicatedLog, change: MemberChange) ->
 pub(crate) async fn change(log: &ReplicatedLog, change: MemberChange) -> Result<Answer, Refused> {
     await_file_checks(log, &change).await;
     ask(log, move |replica, now, request| replica.change_members(now, request, &change)).await
+}
+
+/// Whether `request` repeats the addition of a member that has a vote by now. That changes nothing,
+/// but its audit event would read as if the member were a learner again.
+pub(crate) fn adds_a_voter_again(log: &ReplicatedLog, request: &Request) -> bool {
+    let Request::ChangeMembers(MemberChange::Add(new) | MemberChange::AddInPlace { new, .. }) = request else {
+        return false;
+    };
+    log.members.borrow().by_id(new.id).is_some_and(Member::votes)
 }
 
 /// Waits before a change of voters, so that members can report snapshot or archive files that were

@@ -136,6 +136,13 @@ impl Tables {
         self.transactional_ids.visible().first_needed()
     }
 
+    /// Whether the log's entries up to `index`, whose records end at `next_offset`, hold only
+    /// trimmed or archived records, and nothing that an unfinished transaction has staged.
+    pub(crate) fn needs_no_log_up_to(&self, index: Index, next_offset: LogOffset) -> bool {
+        let needed = self.trims.visible().first_offset.max(self.archive.visible().list().front());
+        next_offset <= needed && self.first_staged().is_none_or(|first| index < first)
+    }
+
     /// The name and id of each snapshot that every node must keep, as of the end of the log.
     pub(crate) fn kept_snapshots(&self) -> impl Iterator<Item = (&str, u64)> {
         self.snapshots.latest().iter().filter_map(|(name, named)| Some((name, named.current?.id)))

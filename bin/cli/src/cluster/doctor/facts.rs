@@ -7,6 +7,8 @@ use graven_protocol::space::SpaceUse;
 use graven_protocol::stream_retention::LogFront;
 use graven_protocol::{StorageHealth, SyncHealth, Usage};
 
+use crate::nodes::permissions::Denied;
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
     /// This host's clock, in milliseconds since 1970.
@@ -143,6 +145,8 @@ pub(super) struct FileFacts {
     /// The reason why the node must not start even if its log is undamaged; `None` if there is no
     /// such reason.
     pub(super) barred: Option<StartBlocker>,
+    /// A file that the owner of the data directory may not use, although this process may.
+    pub(super) denied_to_owner: Option<Denied>,
     /// The number of open files of the node's process, and its limit. `None` for a stopped node.
     pub(super) open_files: Option<Usage>,
 }
@@ -156,7 +160,10 @@ pub(super) enum CertificateState {
     Incomplete(String),
     /// The certificate cannot be loaded: a stopped node does not start, and a running node keeps
     /// its previously loaded certificate.
-    Unusable(String),
+    Unusable {
+        what: String,
+        remedy: String,
+    },
 }
 
 /// Why the node must not start again, as recorded in its data directory when it last ran.
@@ -192,4 +199,6 @@ pub(super) enum LogCondition {
     Newer(String),
     /// Reading the data directory failed with an I/O error.
     Unreadable(String),
+    /// This process may not use the node's files.
+    Denied(Denied),
 }

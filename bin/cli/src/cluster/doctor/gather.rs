@@ -11,7 +11,7 @@ use graven_net::client::{Client, ClientConfig, ClusterStatus, DialRefusal};
 use graven_net::tls::{Purpose, TlsError};
 use graven_net::wall_clock::now_ms;
 use graven_node::config::NodeConfig;
-use graven_node::internals::check_may_start;
+use graven_node::internals::{check_certificate, check_may_start};
 use graven_node::{StartError, certificate, health};
 use graven_protocol::SyncHealth;
 use graven_protocol::archive::ListUncompacted;
@@ -31,6 +31,8 @@ use crate::Global;
 use crate::cluster::status::cluster_status;
 use crate::context::{block_on, client_config, node_config, quoted};
 use crate::error::{CliResult, ErrorCode, Failure};
+use crate::nodes::credentials;
+use crate::nodes::permissions::User;
 use crate::recovery::wal::damage::{CheckError, Flaw, check};
 
 pub(super) fn cluster(global: &Global) -> CliResult<Facts> {
@@ -169,6 +171,7 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
         },
         certificate: certificate_of(&config),
         barred: if is_readable { barred(&config) } else { None },
+        denied_to_owner: User::owner_for_root(&config.data_dir).and_then(|owner| owner.check_data(&config.data_dir)),
         log,
         open_files,
     };
@@ -178,13 +181,23 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
 fn certificate_of(config: &NodeConfig) -> CertificateState {
     match certificate::load(config) {
         Ok(tls) => {
+            if let Err(StartError::WrongCertificate { file, reason }) = check_certificate(config, &tls) {
+                let what = format!("{}: {reason}", file.display());
+                return CertificateState::Unusable { what, remedy: credentials::for_foreign(config) };
+            }
+
             let of_ports = certificate::presented(&tls).filter(|presented| presented.purpose != Purpose::Node);
             let problem = certificate::problem(config, &tls).or_else(|| certificate::warning(config, of_ports));
             problem.map_or(CertificateState::Usable, CertificateState::Incomplete)
         }
         // A separate check of the expiry date reports an expired certificate.
         Err(TlsError::Expired { .. }) => CertificateState::Usable,
-        Err(cause) => CertificateState::Unusable(cause.to_string()),
+        Err(cause) => {
+            let denied = User::ThisProcess.check_node(config).map(|denied| denied.advice);
+            let remedy = denied.or_else(|| credentials::for_unusable(config, &cause));
+            let remedy = remedy.unwrap_or_else(|| credentials::reissue(config));
+            CertificateState::Unusable { what: cause.to_string(), remedy }
+        }
     }
 }
 
@@ -199,6 +212,9 @@ fn log_of(config: &NodeConfig) -> LogCondition {
         )) => return LogCondition::NotOurs(error.to_string()),
         Err(error) if error.is_newer() => return LogCondition::Newer(error.to_string()),
         Err(error) => {
+            if let Some(denied) = User::ThisProcess.check_data(dir) {
+                return LogCondition::Denied(denied);
+            }
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
             return LogCondition::Unreadable(format!("{error}{cause}"));
         }
@@ -227,10 +243,10 @@ fn barred(config: &NodeConfig) -> Option<StartBlocker> {
 }
 
 /// Returns an error message if the log's node id or cluster id differs from the id in the
-/// configured certificate.
+/// configured certificate. A certificate with another node's name is a finding of its own.
 fn foreign(config: &NodeConfig, identity: &graven_wal::Identity) -> Option<String> {
     let reports = graven_net::tls::check([&config.tls.certificate]).ok()?;
-    let own = reports.iter().find(|report| report.node().is_some())?;
+    let own = reports.iter().find(|report| report.node().is_some() && report.name() == Some(&config.name))?;
     let is_own = own.node() == Some(identity.node) && own.cluster() == Some(identity.cluster);
     let certificate = config.tls.certificate.display();
     (!is_own).then(|| {

@@ -8,12 +8,14 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use graven_net::client::{Client, MemberChange, MemberEntry, MemberList, MemberRole, NewMember, RequestError};
 use graven_node::init::NewNode;
+use graven_node::internals::{RunningRetention, SHARED_SETTINGS};
 use graven_protocol::NodeValue;
 use graven_protocol::inventory::{ChangeAllowingLoss, ForgetMachine};
 use graven_protocol::zones::{AssignZone, ZONE, check_zone};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::status::text_of;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::{self, note, print_done};
 use crate::{Global, client_file, context};
@@ -381,6 +383,10 @@ struct Lag {
 /// archive files. Fails if the lagging member neither reduces its lag nor receives any bytes for
 /// `--timeout`.
 async fn when_caught_up(client: &Client, change: &MemberChange, loss: Loss, global: &Global) -> CliResult {
+    if let MemberChange::Promote { name } | MemberChange::Replace { new: name, .. } = change {
+        warn_of_shorter_retention(client, name).await;
+    }
+
     let mut min_lag = Lag { entries: u64::MAX, files: 0 };
     let mut received = BTreeMap::new();
     let mut told = BTreeSet::new();
@@ -426,6 +432,24 @@ async fn when_caught_up(client: &Client, change: &MemberChange, loss: Loss, glob
             return Err(failure);
         }
         tokio::time::sleep(RETRY_EVERY).await;
+    }
+}
+
+/// Warns if the node `name` would keep less than another member. Once it leads, it deletes on all
+/// nodes by its own settings. That is no reason to refuse, because the operator may want it.
+async fn warn_of_shorter_retention(client: &Client, name: &str) {
+    let mut own = RunningRetention::default();
+    let mut others = RunningRetention::default();
+    for node in client.status().await.nodes {
+        let retention = if node.name == name { &mut own } else { &mut others };
+        retention.add(text_of(&node, SHARED_SETTINGS).unwrap_or_default());
+    }
+
+    for setting in own.shorter_than(&others) {
+        out::warn(format_args!(
+            "{setting} of {name} keeps less than that of other members, and once {name} leads, it deletes by that on \
+             all nodes; unless you want that, correct its graven.toml and restart it now"
+        ));
     }
 }
 

@@ -43,6 +43,7 @@ pub(super) async fn replace(client: &Client, node: &NewNode, loss: Loss, global:
             check_at_leader(client, old, &new, global).await?;
             // Another run of this command may have gone ahead during those checks.
             if client.members().await?.members.iter().any(|member| member.id == old.id) {
+                restate_role(client, old).await;
                 remove(client, name, loss, global).await?;
             }
             note(
@@ -63,6 +64,30 @@ pub(super) async fn replace(client: &Client, node: &NewNode, loss: Loss, global:
     note(global, format_args!("{name} is a learner, id {id}"));
     when_caught_up(client, &MemberChange::Promote { name: name.clone() }, loss, global).await?;
     Ok(Replaced::Now)
+}
+
+/// Makes sure that the audit log has the role of `old`, which a repeated command needs once `old`
+/// is removed. A recovery changes roles without an event, and old events are dropped. Best effort:
+/// the repeated command prints the role that it has given.
+async fn restate_role(client: &Client, old: &MemberEntry) {
+    if past_roles(client, &old.name).await.is_ok_and(|roles| roles.latest == old.role) {
+        return;
+    }
+
+    // Neither change has an effect, apart from its audit event.
+    let name = old.name.clone();
+    let change = match (old.role, u128::from_str_radix(&old.incarnation, 16)) {
+        (MemberRole::Voter, _) => MemberChange::Promote { name },
+        (MemberRole::Learner, Ok(incarnation)) => MemberChange::Add(NewMember {
+            id: old.id,
+            name,
+            peer_address: old.peer_address.clone(),
+            client_address: old.address.clone(),
+            incarnation: incarnation.to_le_bytes(),
+        }),
+        _ => return,
+    };
+    let _ = client.change_members(&change).await;
 }
 
 /// The roles that members of one name have had.

@@ -110,7 +110,7 @@ impl Home {
 
     fn lock(dir: PathBuf, record: Record) -> CliResult<Home> {
         let path = dir.join(LOCK_FILE);
-        let open = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+        let open = graven_wal::owner::open_or_create(&path, fs::OpenOptions::new().read(true).write(true));
         let mut lock = open.map_err(|error| cannot("open", &path, &error))?;
         let taken = flock(&lock, FlockOperation::NonBlockingLockExclusive);
         let mut text = String::new();

@@ -26,7 +26,7 @@ impl RotatingLog {
     }
 
     fn with_limit(path: &Path, limit: u64) -> io::Result<RotatingLog> {
-        let file = fs::OpenOptions::new().append(true).create(true).open(path)?;
+        let file = graven_wal::owner::open_or_create(path, fs::OpenOptions::new().append(true))?;
         let written = file.metadata()?.len();
         Ok(RotatingLog { path: path.to_owned(), file, written, limit })
     }

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use graven_frame::Kind;
 use graven_replica::LogOffset;
+use graven_replica::disk::proven_release::{LogExtent, proven_release};
 use graven_replica::disk::restore::origin;
 use graven_replica::features::archive::table::FileId;
 use graven_replica::features::replay::ReplayedState;
@@ -226,6 +227,7 @@ pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError
 
     let begins = log.as_ref().map(|log| log.base.index);
     let due = origin.map(|origin| origin.index);
+    let due = due.map(|due| log.as_ref().and_then(|log| trimmed_up_to(&disk, log, due)).unwrap_or(due));
     let cause = cause.or_else(|| lost_beginning(log.as_ref()?, due?));
 
     let mut checked = Checked { log, snapshots: 0, flaws: Vec::new() };
@@ -248,6 +250,27 @@ pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError
         Err(cause) if checked.flaws.is_empty() => Err(cause),
         _ => Ok(checked),
     }
+}
+
+/// The entry up to which the log is provably trimmed, if it begins after the entry `due` that the
+/// file `released` names. A start then writes that file again.
+fn trimmed_up_to<D: Disk>(disk: &D, log: &Inspection, due: u64) -> Option<u64> {
+    if log.base.index <= due || !log.damage.is_empty() {
+        return None;
+    }
+
+    let extent = LogExtent {
+        cluster: log.identity.cluster,
+        base: log.base,
+        known_commit: log.known_commit,
+        last_index: log.tail.index,
+    };
+    let entries = entries_after(disk, log, log.base.index)?;
+    let frame = |index: u64| {
+        let position = entries.binary_search_by_key(&index, |entry| entry.header.index).ok()?;
+        inspect::frame(disk, &entries[position]).ok()
+    };
+    proven_release(disk, extent, &graven_snapshot::released(disk).ok()?, frame).map(|base| base.index)
 }
 
 /// Returns an error if the log's first segments are missing. `due` is the index of the entry after

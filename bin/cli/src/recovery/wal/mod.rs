@@ -21,6 +21,7 @@ use self::read_only::ReadOnlyDisk;
 use crate::Global;
 use crate::context::in_use;
 use crate::error::{CliResult, ErrorCode, Failure};
+use crate::nodes::permissions::User;
 use crate::out::{self, Out, human_size};
 
 pub(crate) mod damage;
@@ -81,7 +82,14 @@ impl Wal {
             Action::Inspect { data: DataDir { dir }, entries } => inspect(dir, *entries, global),
             Action::Verify { data: DataDir { dir } } => verify(dir, global),
             Action::Repair { data: DataDir { dir }, dry_run: _, accept_data_loss } => {
-                repair(dir, *accept_data_loss, global)
+                repair(dir, *accept_data_loss, global).map_err(|failure| {
+                    match (failure, User::ThisProcess.check_data(dir)) {
+                        (Failure::Error(error), Some(denied)) if error.code != ErrorCode::Damaged => {
+                            denied.failure(error.message)
+                        }
+                        (failure, _) => failure,
+                    }
+                })
             }
         }
     }

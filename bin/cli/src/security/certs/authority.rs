@@ -25,7 +25,7 @@ use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{NAME_THE_DIR, addresses_of, replace, requests};
+use super::{Cluster, NAME_THE_DIR, addresses_of, client_toml, replace, requests, running};
 use crate::cluster::status::text_of;
 use crate::context::{self, quoted};
 use crate::error::{CliResult, ErrorCode, Failure};
@@ -132,6 +132,8 @@ impl Replace {
         }
 
         if !self.second().exists() {
+            // It is enough that no node contradicts the directory.
+            let _nodes = running::confirmed_nodes(&self.dir, &first, global)?;
             let staging = self.fresh_dir("second.new")?;
             first.successor(root.as_ref()).and_then(|second| second.save(&staging)).map_err(Failure::usage)?;
             written(
@@ -247,7 +249,10 @@ impl Replace {
         if second.authority().is_none() {
             self.check_level(global).await?;
         }
-        let client = self.connect(global).await?;
+        let client = match second.authority().filter(|_| self.has_lost_admin(global)) {
+            Some(authority) => self.connect_as_new_admin(authority, global).await?,
+            None => self.connect(global).await?,
+        };
         let members = client.members().await?.members;
         let probed = self.probe(&client, &members, &second, Expected::Trusts).await?;
         if !probed.refused.is_empty() {
@@ -436,6 +441,33 @@ impl Replace {
     async fn connect(&self, global: &Global) -> CliResult<Client> {
         let client = global.client.clone().or_else(|| Some(self.dir.join("client.toml")));
         context::connect(&Global { client, ..global.clone() }).await
+    }
+
+    /// Whether the directory was made again after its loss: neither the admin's files nor the key
+    /// that could sign new ones exist.
+    fn has_lost_admin(&self, global: &Global) -> bool {
+        let files = [self.dir.join("client.toml"), self.ca().join(AUTHORITY_KEY)];
+        !files.iter().chain(&global.client).any(|file| file.exists())
+    }
+
+    /// Creates the admin's files with a certificate of `authority`, and connects once a node has
+    /// loaded that authority.
+    async fn connect_as_new_admin(&self, authority: &Authority, global: &Global) -> CliResult<Client> {
+        let endpoints = Cluster { dir: self.dir.clone(), request: false }.endpoints()?;
+        let issued = authority.issue_client("admin", Role::Admin).map_err(Failure::usage)?;
+        replace(&issued, &self.dir.join("client.crt"), &self.dir.join("client.key"))?;
+        let file = self.dir.join("client.toml");
+        written(&file, replace_users_file(&file, client_toml(&endpoints).as_bytes(), 0o644))?;
+
+        let deadline = Instant::now() + RELOAD_WAIT;
+        loop {
+            match self.connect(&Global { client: None, ..global.clone() }).await {
+                Err(Failure::Error(error)) if error.code == ErrorCode::Unauthenticated && Instant::now() < deadline => {
+                    tokio::time::sleep(PROBE_PAUSE).await
+                }
+                connected => return connected,
+            }
+        }
     }
 
     /// Finds the members that do not trust the CA `signer`, or, if `expected` requires it, do not

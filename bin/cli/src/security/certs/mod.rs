@@ -5,6 +5,7 @@ pub(crate) mod authority;
 pub(crate) mod check;
 mod renew;
 pub(crate) mod requests;
+pub(crate) mod running;
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use graven_node::certificate::advertised;
 use graven_node::config::{NodeConfig, split_address};
 use graven_node::init::{NewNode, node_validity};
 use graven_node::internals::{ADVERTISED, replace_users_file};
+use graven_wal::{RealDisk, inspect};
 use serde_json::json;
 
 use crate::client_file::endpoints_line;
@@ -201,6 +203,12 @@ impl Cluster {
         }
     }
 
+    /// The status of the cluster's nodes; empty if none answers. Fails if they show that the
+    /// directory is outdated.
+    fn running_nodes(&self, signer: &Signer, global: &Global) -> CliResult<Vec<NodeStatus>> {
+        Ok(running::confirmed_nodes(&self.dir, signer, global)?.unwrap_or_default())
+    }
+
     /// Loads `*/graven.toml` in the cluster's directory, sorted by node name. Skips invalid files.
     fn nodes(&self) -> Vec<NodeConfig> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
@@ -221,13 +229,8 @@ impl Cluster {
             return Err(self.unknown_node(name));
         }
 
-        let current = requests::node_in(&home)?;
-        if current.cluster != signer.cluster() || current.name != name {
-            return Err(Failure::usage(format!("{} belongs to another cluster or node", certificate.display())));
-        }
-
-        let status = status_of(&self.dir, name, global);
-        check_id(&certificate, current.node, status.as_ref(), global)?;
+        let status = self.running_nodes(&signer, global)?.into_iter().find(|node| node.name == name);
+        let id = node_id(&home, name, &signer, status.as_ref(), global)?;
 
         // The given address replaces that for clients, so only a host of Kafka's own is added.
         let addresses =
@@ -236,7 +239,7 @@ impl Cluster {
         let replaced = hosts.next();
         let hosts = [node.host.as_str()].into_iter().chain(hosts.filter(|host| Some(*host) != replaced));
 
-        let holder = Holder::node(current.cluster, name, current.node, hosts).map_err(Failure::usage)?;
+        let holder = Holder::node(signer.cluster(), name, id, hosts).map_err(Failure::usage)?;
         let Some(authority) = authority else {
             return print_files("request", &requests::write_request(&holder, &certificate)?, None, global);
         };
@@ -259,7 +262,8 @@ impl Cluster {
         let authority = self.authority(&signer)?;
         let holder = Holder::client(signer.cluster(), name, role, scope.as_ref()).map_err(Failure::usage)?;
 
-        let endpoints = match self.members(global) {
+        let is_running = !self.running_nodes(&signer, global)?.is_empty();
+        let endpoints = match is_running.then(|| self.members(global)).flatten() {
             Some(endpoints) => endpoints,
             None => {
                 let endpoints = self.endpoints()?;
@@ -289,7 +293,7 @@ impl Cluster {
             }
             None => ("request", requests::write_request(&holder, &certificate)?),
         };
-        let text = format!("{endpoints}ca = \"ca.crt\"\ncertificate = \"client.crt\"\nkey = \"client.key\"\n");
+        let text = client_toml(&endpoints);
         let written = fs::write(home.join("ca.crt"), signer.trusted_pem()).and_then(|()| fs::write(&file, text));
         written.map_err(|error| Failure::usage(format!("cannot write into {shown}: {error}")))?;
         print_files(kind, &made, Some(&file), global)
@@ -327,6 +331,11 @@ impl Cluster {
     }
 }
 
+/// The text of a client's file with this line of endpoints.
+fn client_toml(endpoints: &str) -> String {
+    format!("{endpoints}ca = \"ca.crt\"\ncertificate = \"client.crt\"\nkey = \"client.key\"\n")
+}
+
 /// Asks the cluster of the directory `dir`; `None` if it does not answer quickly.
 fn ask<T>(dir: &Path, global: &Global, question: impl AsyncFnOnce(Client) -> Option<T>) -> Option<T> {
     let config = ClientConfig::load(dir.join("client.toml")).ok()?;
@@ -356,8 +365,33 @@ fn configured_addresses(dir: &Path, name: &str) -> Vec<String> {
     NodeConfig::load(dir.join(name).join("graven.toml")).iter().flat_map(advertised).cloned().collect()
 }
 
-/// Refuses to reissue the certificate `file`, which has the node id `id`, if the running node has
-/// another id. A silent member with another id only causes a note, since it may be being replaced.
+/// The id for a new certificate of the node `name`, whose directory is `home`. Its present
+/// certificate has it. If that is missing, another node's or of a replaced member, the cluster
+/// knows it, or else the node's data.
+fn node_id(home: &Path, name: &str, signer: &Signer, status: Option<&NodeStatus>, global: &Global) -> CliResult<u64> {
+    let file = home.join("node.crt");
+    let certified = requests::node_in(home).and_then(|node| {
+        let is_own = node.cluster == signer.cluster() && node.name == name;
+        let foreign = || Failure::usage(format!("{} belongs to another cluster or node", file.display()));
+        is_own.then_some(node.node).ok_or_else(foreign)
+    });
+    let of_cluster = status.and_then(|node| node.id);
+    let of_data = || {
+        let config = NodeConfig::load(home.join("graven.toml")).ok().filter(|config| config.name == name)?;
+        let identity = inspect::identity(&RealDisk::open(config.data_dir)).ok()?;
+        (identity.cluster == signer.cluster()).then_some(identity.node)
+    };
+
+    match certified {
+        Ok(id) if status.is_some_and(|node| !node.reachable) && of_cluster > Some(id) => Ok(of_cluster.unwrap_or(id)),
+        Ok(id) => check_id(&file, id, status, global).map(|()| id),
+        Err(failure) => of_cluster.or_else(of_data).ok_or(failure),
+    }
+}
+
+/// Refuses to reissue the certificate `file`, which has the node id `id`, if the member of that
+/// name has another id. A silent member with a lower id only causes a note, since it may be being
+/// replaced.
 fn check_id(file: &Path, id: u64, node: Option<&NodeStatus>, global: &Global) -> CliResult {
     let Some(NodeStatus { name, id: Some(actual), reachable, .. }) = node else { return Ok(()) };
     if *actual == id {
@@ -366,7 +400,7 @@ fn check_id(file: &Path, id: u64, node: Option<&NodeStatus>, global: &Global) ->
 
     let problem = format!("{} is for id {id}, but {name} has id {actual}", file.display());
     let next = "copy node.crt from that node's host over it, and repeat this command";
-    if *reachable {
+    if *reachable || *actual > id {
         return Err(Failure::usage(format!("{problem}; {next}")));
     }
     out::note(global, format_args!("{problem}; unless you are replacing {name}, {next}"));

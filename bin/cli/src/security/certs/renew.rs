@@ -6,7 +6,7 @@ use graven_net::tls::{self, Holder, Identity};
 use graven_node::init::node_validity;
 use graven_node::internals::replace_users_file;
 
-use super::{Cluster, NAME_THE_DIR, advertised_by, check_id, print_files, replace, status_of};
+use super::{Cluster, NAME_THE_DIR, advertised_by, check_id, print_files, replace, running};
 use crate::Global;
 use crate::error::{CliResult, Failure};
 use crate::nodes::init;
@@ -28,17 +28,17 @@ pub(super) fn renew(cluster: &Cluster, name: &str, global: &Global) -> CliResult
     }
 
     // The file may have come from its holder, who could have written any role into it.
-    let retired = std::fs::read_to_string(cluster.dir.join("ca/retired.crt")).unwrap_or_default();
-    if !tls::was_issued_by(&file, &format!("{}\n{retired}", signer.trusted_pem())) {
+    if !tls::was_issued_by(&file, &running::all_authorities(&cluster.dir, &signer)) {
         let next = format!("make a new one with `graven certs {}`", identity.kind());
         return Err(Failure::usage(format!("no authority of this cluster has signed {}; {next}", file.display())));
     }
+    let nodes = cluster.running_nodes(&signer, global)?;
     note(global, format_args!("renewing the certificate of {identity}"));
 
     let mut holder = Holder::of_certificate(&file).map_err(Failure::usage)?;
     let is_node = matches!(identity, Identity::Node(_));
     if let Identity::Node(node) = &identity {
-        let status = status_of(&cluster.dir, name, global);
+        let status = nodes.into_iter().find(|node| node.name == name);
         check_id(&file, node.node, status.as_ref(), global)?;
         match status.as_ref().and_then(advertised_by) {
             Some(addresses) => holder = holder.with_hosts(addresses).map_err(Failure::usage)?,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use graven_net::client::{CursorInfo, MemberEntry, MemberRole, NodeState, NodeStatus};
+use graven_net::client::{CursorInfo, MemberRole, NodeState, NodeStatus};
 use graven_net::tls::UnixTime;
 use graven_node::certificate::RENEW;
 use graven_node::internals::{CERTIFICATE_WARNING, FIRST_CERTIFICATE_EXPIRES, MACHINE_STATE};
@@ -13,9 +13,8 @@ use super::super::facts::{ClockOffset, ClusterFacts, NodeFacts};
 use super::node::judge_node;
 use super::slow_disks::SlowDisks;
 use super::{Findings, Level};
-use crate::cluster::status::{
-    CERTIFICATE_PROBLEM, UNREACHABLE_PEERS, describe_lag, is_no_member, open_transactions, text_of,
-};
+use crate::cluster::standing::{Standing, Voters};
+use crate::cluster::status::{CERTIFICATE_PROBLEM, UNREACHABLE_PEERS, describe_lag, open_transactions, text_of};
 use crate::out::human_size;
 
 /// A Kafka transaction that is open for this long causes a warning. The value is Kafka's default
@@ -23,6 +22,7 @@ use crate::out::human_size;
 const LONG_TRANSACTION_MS: u64 = 15 * 60_000;
 
 pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Findings) {
+    let voters = Voters::of(&cluster.status);
     let cluster = &only_members(cluster, found);
     if let Some(refused) = &cluster.refused {
         let advice = "`graven certs check` shows the certificates; make a new one with `graven certs`";
@@ -34,7 +34,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Findings) {
     // node may be the leader.
     let is_turned_away = cluster.refused.is_some() || !cluster.busy.is_empty();
     if cluster.status.leader.is_none() && !is_turned_away {
-        no_leader(&cluster.status.nodes, found);
+        no_leader(&cluster.status.nodes, voters, found);
     }
 
     members(cluster, found);
@@ -230,59 +230,47 @@ fn log_front(front: &LogFront, found: &mut Findings) {
     found.add(Level::Note, "log_front", None, what, advice);
 }
 
-/// Returns the collected cluster data without the nodes that are not members, and adds a note for
-/// each such node. The reachability, lag and version of a non-member do not matter.
+/// Reports the nodes that do not count as members, and returns the facts about the others. The
+/// reachability, lag and version of a node that is no member do not matter.
 fn only_members(cluster: &ClusterFacts, found: &mut Findings) -> ClusterFacts {
-    let mut cluster = cluster.clone();
-    let (others, members): (Vec<_>, Vec<_>) = cluster.status.nodes.into_iter().partition(is_no_member);
-    cluster.status.nodes = members;
-    for NodeStatus { name, reachable, commit_index, .. } in others {
-        cluster.nodes.remove(&name);
-        let (what, advice) = if commit_index.is_some_and(|index| index > 1) {
-            (
-                "it runs with an earlier member's log, and is no member of the cluster",
-                "stop it; to add it again, make a new directory with `graven init --join` and --replace",
-            )
-        } else if reachable {
-            ("it runs and is no member of the cluster", "if it was removed, stop it; else `graven member add`")
-        } else {
-            (
-                "it is no member of the cluster, and this client's file names it",
-                "if it was removed, take it out of the endpoints of the client's file",
-            )
-        };
-        found.add(Level::Note, "no_member", Some(&name), what, advice);
-    }
+    let mut members = cluster.clone();
+    for node in &cluster.status.nodes {
+        let standing = Standing::of(node, &cluster.status);
+        if let Some((trouble, remedy)) = node.trouble.as_ref().zip(standing.remedy(&node.name, &cluster.status)) {
+            found.add(Level::Error, "disowned", Some(&node.name), trouble, remedy);
+        }
+        if standing == Standing::NoMember {
+            no_member(node, found);
+        }
 
-    for member in cluster.members.iter().flat_map(|list| &list.members) {
-        let is_namesake =
-            |node: &NodeStatus| node.reachable && node.name == member.name && node.id.is_some_and(|id| id != member.id);
-        if let Some(position) = cluster.status.nodes.iter().position(is_namesake) {
-            namesake(&cluster.status.nodes.remove(position), member, found);
-            cluster.nodes.remove(&member.name);
+        if matches!(standing, Standing::NoMember | Standing::Successor | Standing::Predecessor) {
+            members.nodes.remove(&node.name);
+            members.status.nodes.retain(|other| other.name != node.name);
+            members.earlier.nodes.retain(|other| other.name != node.name);
         }
     }
-
-    cluster.earlier.nodes.retain(|earlier| cluster.status.nodes.iter().any(|node| node.name == earlier.name));
-    cluster
+    members
 }
 
-/// Reports a node that answers in the place of `member`, and has another id.
-fn namesake(node: &NodeStatus, member: &MemberEntry, found: &mut Findings) {
-    let name = &member.name;
-    let id = node.id.unwrap_or(0);
-    let what = format!("the node that answers has id {id}, but the member has id {}", member.id);
-    let advice = if id > member.id {
-        format!("finish the replacement with `graven member replace {name} {name}`")
+fn no_member(node: &NodeStatus, found: &mut Findings) {
+    let (what, advice) = if node.commit_index.is_some_and(|index| index > 1) {
+        (
+            "it runs with an earlier member's log, and is no member of the cluster",
+            "stop it; to add it again, make a new directory with `graven init --join` and --replace",
+        )
+    } else if node.reachable {
+        ("it runs and is no member of the cluster", "if it was removed, stop it; else `graven member add`")
     } else {
-        format!("stop it, because it runs on the replaced disk, and start the newer {name}")
+        (
+            "it is no member of the cluster, and this client's file names it",
+            "if it was removed, take it out of the endpoints of the client's file",
+        )
     };
-    found.add(Level::Error, "disowned", Some(name), what, advice);
+    found.add(Level::Note, "no_member", Some(&node.name), what, advice);
 }
 
-fn no_leader(nodes: &[NodeStatus], found: &mut Findings) {
-    let all = nodes.len();
-    let up = nodes.iter().filter(|node| node.reachable).count();
+fn no_leader(nodes: &[NodeStatus], voters: Voters, found: &mut Findings) {
+    let Voters { all, answering: up, others } = voters;
     let peers = nodes.iter().filter_map(|node| Some((&node.name, text_of(node, UNREACHABLE_PEERS)?)));
     let peers: String = peers.map(|(name, peers)| format!("; {name} does not reach {peers}")).collect();
     let slow_disks = SlowDisks::of(nodes);
@@ -290,7 +278,7 @@ fn no_leader(nodes: &[NodeStatus], found: &mut Findings) {
     // A node that is down is unreachable for its peers too, which says nothing about the network.
     let are_apart = nodes.iter().any(|node| node.reachable && said_of(&node.name, nodes).is_some());
     let advice = match up {
-        0 => {
+        0 if others == 0 => {
             "start the nodes; if they run, check their addresses in this client's file, and the UDP ports between them and here"
         }
         _ if up <= all / 2 => {
@@ -303,7 +291,8 @@ fn no_leader(nodes: &[NodeStatus], found: &mut Findings) {
     };
 
     let disks = slow_disks.map(|disks| disks.describe()).unwrap_or_default();
-    let what = format!("there is no leader; {up} of {all} nodes answer{disks}{peers}");
+    let others = if others > 0 { format!(", and {others} without a vote") } else { String::new() };
+    let what = format!("there is no leader; {up} of {all} nodes answer{others}{disks}{peers}");
     found.add(Level::Error, "no_leader", None, what, advice);
 }
 
@@ -395,10 +384,6 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
             found.add(Level::Error, "disk_full", name, what, advice);
         }
         Some(NodeState::Ok) | None => {}
-    }
-
-    if let Some(trouble) = &node.trouble {
-        found.add(Level::Error, "disowned", name, trouble.clone(), "stop the process that runs on a copy of the data");
     }
 
     let renew = format!("make a new one with `graven certs renew {} --dir DIR`", node.name);

@@ -2,10 +2,10 @@
 
 use graven_net::client::{NodeState, NodeStatus};
 use graven_node::internals::RECENT_ELECTIONS;
-use graven_protocol::NodeValue;
 
 use super::super::facts::{CertificateState, Damaged, FileFacts, LogCondition, NodeFacts, StartBlocker};
 use super::{Findings, Growth, Level};
+use crate::cluster::status::number_of;
 use crate::out::human_size;
 
 pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Findings) {
@@ -15,7 +15,7 @@ pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Find
     if let Some(place) = &health.place {
         // Cap the estimated growth at the size of the node's log and archive. When retention
         // deletes old records, a node writes far more than it keeps.
-        let archived = number(status, "archive_bytes").unwrap_or(0);
+        let archived = number_of(status, "archive_bytes").unwrap_or(0);
         let kept = status.bytes.map_or(u64::MAX, |log| log + archived);
         found.place(name, place, Some(Growth { bytes: health.written_bytes.min(kept), ms: health.uptime_ms }));
     }
@@ -53,7 +53,7 @@ pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Find
     // Older nodes report only their total elections since startup, including planned leadership
     // transfers. For those nodes, use the average per hour.
     let hours = health.uptime_ms.div_ceil(3_600_000).max(1);
-    let elections = number(status, RECENT_ELECTIONS).unwrap_or(health.elections / hours);
+    let elections = number_of(status, RECENT_ELECTIONS).unwrap_or(health.elections / hours);
     if elections >= ELECTIONS_MIN {
         let what = format!("it has won {elections} elections within an hour");
         let advice =
@@ -66,6 +66,9 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Findings) 
     let name = files.name.as_str();
     let node = Some(name);
     judge_log(files, found);
+    if let Some(denied) = &files.denied_to_owner {
+        found.add(Level::Warning, "unreadable", node, &denied.what, &denied.advice);
+    }
 
     found.place(name, &files.place, None);
     if let Some(syncs) = &files.syncs {
@@ -78,7 +81,7 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Findings) 
         CertificateState::Incomplete(what) => {
             found.add(Level::Warning, "certificate", node, what, super::COPY_CERTIFICATE)
         }
-        CertificateState::Unusable(what) => found.add(Level::Error, "certificate", node, what, &*renew),
+        CertificateState::Unusable { what, remedy } => found.add(Level::Error, "certificate", node, what, remedy),
     }
     found.credentials(node, name, &files.credentials, now_ms, &renew);
     found.open_files(name, files.open_files);
@@ -135,15 +138,12 @@ fn judge_log(files: &FileFacts, found: &mut Findings) {
             let what = format!("{}: {what}", files.data_dir);
             found.add(Level::Error, "newer_format", node, what, "start it with the newer graven");
         }
+        LogCondition::Denied(denied) => found.add(Level::Error, "unreadable", node, &denied.what, &denied.advice),
         LogCondition::Unreadable(what) => {
             let advice = "check the permissions, and the disk (dmesg, SMART)";
             found.add(Level::Error, "unreadable", node, format!("{}: {what}", files.data_dir), advice);
         }
     }
-}
-
-pub(super) fn number(status: &NodeStatus, field: &str) -> Option<u64> {
-    if let Some(NodeValue::Number(number)) = status.more.get(field)? { Some(*number) } else { None }
 }
 
 /// A node that wins this many elections within an hour causes a warning. A cluster's first start

@@ -3,7 +3,7 @@
 use graven_net::client::{NodeState, NodeStatus};
 use graven_node::internals::RECENT_WRITE_US;
 
-use super::node::number;
+use crate::cluster::status::number_of;
 
 /// The nodes whose disks are slow enough to hold up an election or a commit.
 pub(super) struct SlowDisks<'a>(Vec<SlowDisk<'a>>);
@@ -19,7 +19,7 @@ impl<'a> SlowDisks<'a> {
     pub(super) fn of(nodes: &'a [NodeStatus]) -> Option<SlowDisks<'a>> {
         let with_room = nodes.iter().filter(|node| node.state != Some(NodeState::DiskFull));
         let disks = with_room.map(|node| {
-            let recent_ms = number(node, RECENT_WRITE_US).unwrap_or(0) / 1000;
+            let recent_ms = number_of(node, RECENT_WRITE_US).unwrap_or(0) / 1000;
             SlowDisk { node: &node.name, write_ms: recent_ms.max(node.disk_stalled_ms.unwrap_or(0)) }
         });
 

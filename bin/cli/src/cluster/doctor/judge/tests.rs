@@ -35,6 +35,7 @@ fn status(id: u64) -> NodeStatus {
         version: Some("0.1.0".into()),
         uptime_ms: Some(3_600_000),
         certificate_expires: Some("2031-01-01T00:00:00Z".into()),
+        more: [(NodeStatus::MEMBER_ID.to_owned(), Some(NodeValue::Number(id)))].into(),
         ..NodeStatus::unreachable(format!("n{id}"), Some(format!("h{id}:5471")))
     }
 }
@@ -484,6 +485,7 @@ fn files_of(log: LogCondition, barred: Option<StartBlocker>) -> Vec<Finding> {
         certificate: CertificateState::Usable,
         log,
         barred,
+        denied_to_owner: None,
         open_files: None,
     };
     judge(&Facts { now_ms: NOW_MS, cluster: None, files: Some(files) })
