@@ -408,6 +408,12 @@ def log_front(cluster: Cluster) -> None:
     time.sleep(5)
     doctor.is_silent("log_front")
 
+    # Records outside of streams are live, and one dropped record is not worth a note.
+    cluster.must("append --chunk=10K", os.urandom(20 * MIB))
+    cluster.must("append --stream=tiny", b"record")
+    cluster.must("stream drop tiny")
+    doctor.is_silent("log_front")
+
     cluster.must("stream drop dropped")
     doctor.finds("log_front", 'offset 0 .* stream "oldest"')
 

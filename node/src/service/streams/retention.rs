@@ -36,6 +36,8 @@ use crate::service::read::subscriptions::NodeFeed;
 /// that does not trim the log trims streams instead.
 const PAUSE: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 1 << 20;
+/// How many records `doctor` lets the leader look at. So many find an eighth of the log.
+const FRONT_SAMPLES: u64 = 32;
 
 /// Starts the task that trims streams and the log.
 pub(crate) fn start(context: &NodeContext) {
@@ -211,8 +213,8 @@ fn first_needed(tables: &TableView, appends: Vec<Append>) -> Option<Append> {
 }
 
 /// Describes the oldest record that is still needed, to explain why the log is not trimmed further.
-/// Returns `None` if there is nothing to explain: that record is archived, or no stream was dropped
-/// or trimmed, so no disk space waits to be freed.
+/// Returns `None` if there is nothing to explain: that record is archived, or hardly any records after
+/// it were dropped or trimmed, so no disk space waits to be freed.
 pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, Failure> {
     let Some(Append { offset, timestamp_ms, stream }) = stored(&context.streams).append.clone() else {
         return Ok(None);
@@ -234,5 +236,26 @@ pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, 
             stream_bytes,
         })
     };
-    report(&context.log, describe).await
+    let Some(front) = report(&context.log, describe).await? else { return Ok(None) };
+    Ok(finds_dead_records(context, offset).await?.then_some(front))
+}
+
+/// Whether a sample of the log from `front` on has a dropped or trimmed record. The streams' sizes
+/// do not tell that, because they leave out headers and the records outside of streams.
+async fn finds_dead_records(context: &NodeContext, front: LogOffset) -> Result<bool, Failure> {
+    let end = LogOffset(context.log.view.borrow().next_offset);
+    let step = end.since(front).div_ceil(FRONT_SAMPLES).max(1);
+
+    let mut at = front;
+    while at < end {
+        let mut feed = NodeFeed::new(&context.log, &context.storage, at, Some(end));
+        let FeedItem::Frames(frames) = feed.next(1).await else { break };
+        let (mut appends, _) = appends_in(&frames, at)?;
+        appends.truncate(1);
+        if !appends.is_empty() && report(&context.log, move |tables| first_needed(tables, appends)).await?.is_none() {
+            return Ok(true);
+        }
+        at += step;
+    }
+    Ok(false)
 }
