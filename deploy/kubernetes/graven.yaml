@@ -163,6 +163,8 @@ spec:
             failureThreshold: 3
           readinessProbe:
             httpGet: {path: /readyz, port: https, scheme: HTTPS}
+            # The pause between two evictions of a drain, which ignores `minReadySeconds`.
+            initialDelaySeconds: 40
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 3
