@@ -258,6 +258,18 @@ groups:
             Its data directory is in memory, or wal.sync is "none".
             Run `graven doctor`, which names the remedy.
 
+      # The delay allows for a change that is rolled out node by node.
+      - alert: GravenSettingsDiffer
+        expr: count by (job, setting) (count by (job, setting, value) (graven_setting_info)) > 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.setting }} differs between the nodes of {{ $labels.job }}"
+          description: >-
+            Each leader applies its own value, and by its retention it deletes records on all nodes.
+            Run `graven doctor`, which lists the values. Give all nodes the same one, and restart the changed nodes one by one.
+
       - alert: GravenClockWrong
         expr: abs(graven_clock_timestamp_seconds - timestamp(graven_clock_timestamp_seconds)) > 5
         for: 2m

@@ -314,6 +314,18 @@ tests:
       - { expr: *firing, eval_time: 4m, exp_samples: [] }
       - { expr: *firing, eval_time: 8m, exp_samples: [{ labels: '{alertname="GravenNotDurable",instance="n1"}', value: 1 }] }
 
+  - name: a new node has another retention
+    interval: 15s
+    input_series:
+      - { series: 'graven_setting_info{job="graven",instance="n1",setting="retention.bytes",value="none"}', values: "1x60" }
+      - { series: 'graven_setting_info{job="graven",instance="n2",setting="retention.bytes",value="none"}', values: "1x60" }
+      - { series: 'graven_setting_info{job="graven",instance="n3",setting="retention.bytes",value="1048576"}', values: "_x20 1x40" }
+      # Another cluster has its own.
+      - { series: 'graven_setting_info{job="graven-2",instance="m1",setting="retention.bytes",value="4096"}', values: "1x60" }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 9m, exp_samples: [] }
+      - { expr: *firing, eval_time: 12m, exp_samples: [{ labels: '{alertname="GravenSettingsDiffer"}', value: 1 }] }
+
   - name: a clock jumps
     interval: 15s
     input_series:

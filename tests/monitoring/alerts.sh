@@ -185,6 +185,18 @@ damage() {
     start "$away"
 }
 
+settings_differ() {
+    set -- $(followers)
+    cp "c/$1/graven.toml" shared.toml
+    printf '[retention]\nbytes = "100G"\n' >>"c/$1/graven.toml"
+    crash "$1"
+    start "$1"
+    fires GravenSettingsDiffer
+    cp shared.toml "c/$1/graven.toml"
+    crash "$1"
+    start "$1"
+}
+
 leader_changes() {
     for _ in 1 2 3 4 5 6; do "$GRAVEN" transfer -q "$(followers | head -1)" >/dev/null; done
     fires GravenLeaderChanges
@@ -204,7 +216,7 @@ files() {
 }
 
 within 30 "Prometheus sees three nodes" three_are_up
-[ $# -gt 0 ] || set -- node_down_and_no_leader cut_off falls_behind disk disk_hangs slow_syncs certificate damage files leader_changes
+[ $# -gt 0 ] || set -- node_down_and_no_leader cut_off falls_behind disk disk_hangs slow_syncs certificate damage settings_differ files leader_changes
 for cause in "$@"; do
     began=$SECONDS expected=
     echo "$SECONDS s: -- $cause"

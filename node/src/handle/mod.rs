@@ -37,6 +37,7 @@ pub use super::context::readers::{Counted, Headcount};
 pub use super::context::stream_followers::Following;
 pub use super::errors::StartError;
 use super::metrics::Stat;
+pub use super::service::status::fields::shared_settings;
 pub use super::service::streams::feed::StreamFeed;
 pub use super::service::streams::reads::{Reading, StreamReads};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};

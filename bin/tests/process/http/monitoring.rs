@@ -9,7 +9,7 @@ use super::status_page::has;
 use crate::common::{SCRIPT_PATIENCE, finish_within};
 
 /// The quick scenarios. The others take 90 seconds together.
-const QUICK: &[&str] = &["files", "node_down_and_no_leader", "leader_changes"];
+const QUICK: &[&str] = &["files", "node_down_and_no_leader", "settings_differ", "leader_changes"];
 
 #[test]
 fn alerts_fire_for_their_causes_only() {

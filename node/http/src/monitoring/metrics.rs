@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::Failure;
 use graven_net::task;
 use graven_net::tls::Dates;
-use graven_node::handle::{NodeHandle, certificate_label, open_files, process_usage};
+use graven_node::handle::{NodeHandle, certificate_label, open_files, process_usage, shared_settings};
 use graven_protocol::tables::TableUsage;
 use graven_protocol::topic_info::{GroupInfo, TopicInfo};
 use graven_protocol::work::CursorInfo;
@@ -151,6 +151,10 @@ impl NodeMetrics {
 
         out.labelled("build_info", "The version of the software.", &[("version", env!("CARGO_PKG_VERSION"), 1.0)])?;
         out.labelled("node_info", "The name of the node.", &[("node", &self.node.config().name, 1.0)])?;
+
+        let settings = shared_settings(self.node.config());
+        let settings = settings.map(|(key, value)| (vec![("setting", key.to_owned()), ("value", value)], 1.0));
+        out.series("setting_info", "A setting that all members should share.", MetricType::Gauge, settings.into())?;
 
         out.gauge("server_has_leader", "Whether the node knows a leader.", u64::from(has_leader))?;
         out.gauge("server_is_leader", "Whether the node leads.", u64::from(view.role == Role::Leader))?;

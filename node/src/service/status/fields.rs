@@ -166,7 +166,10 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: SHARED_SETTINGS,
         heading: None,
-        read: |context| Some(NodeValue::Text(shared_settings(&context.local.config))),
+        read: |context| {
+            let pairs = shared_settings(&context.local.config).map(|(key, value)| format!("{key}={value}"));
+            Some(NodeValue::Text(pairs.join(" ")))
+        },
     },
     StatusField { name: ZONE, heading: None, read: |context| context.zones.own().map(NodeValue::Text) },
     StatusField {
@@ -437,7 +440,7 @@ pub const FIELDS: &[StatusField] = &[
 ];
 
 /// The settings by which a leader deletes records, or by which a node refuses what another accepts.
-fn shared_settings(config: &NodeConfig) -> String {
+pub fn shared_settings(config: &NodeConfig) -> [(&'static str, String); 8] {
     let NodeConfig { retention, archive, limits, kafka, .. } = config;
     let settings = [
         ("retention.bytes", retention.bytes.map(|bytes| bytes.to_string())),
@@ -449,7 +452,7 @@ fn shared_settings(config: &NodeConfig) -> String {
         ("kafka.auto_create_topics", Some(kafka.rules.auto_create_topics.to_string())),
         ("kafka.partitions", Some(kafka.rules.partitions.to_string())),
     ];
-    settings.map(|(key, value)| format!("{key}={}", value.as_deref().unwrap_or("none"))).join(" ")
+    settings.map(|(key, value)| (key, value.unwrap_or_else(|| "none".to_owned())))
 }
 
 /// All status fields and metrics of this node by name.
