@@ -17,9 +17,9 @@ pub(crate) const SPARE: &str = "checkpoint.reserve";
 /// The reserve file is created only if the disk has fewer free bytes than this.
 const SCARCE_BYTES: u64 = 1 << 30;
 
-/// Preallocates a reserve file that is somewhat larger than the newest checkpoint, so that the next
-/// checkpoint will fit. Does nothing if the disk has plenty of free space, or too little for the
-/// file.
+/// Preallocates a reserve file that is an eighth larger than the newest checkpoint, so that the
+/// next checkpoint will fit. Does nothing if the disk has plenty of free space, or too little for
+/// the file.
 ///
 /// # Errors
 /// [`CheckpointError::Io`], but not for a full disk.

@@ -37,8 +37,8 @@ pub enum Demand {
     /// the working space, which a node sets aside for bookkeeping and archiving.
     Output(usize),
     /// Tombstones, which let compaction free space. Like [`Demand::Output`], they may use disk
-    /// space that is closed to new data. They may use less of it, so that consumers can still write
-    /// their dead letters and other output.
+    /// space that is closed to new data. They may use only 7/16 of the working space, so that
+    /// consumers can still write their dead letters and other output.
     Tombstones(usize),
     /// Tombstones in a staged batch. They need their space twice: the batch is logged when it is
     /// staged, and copied when its transaction commits.

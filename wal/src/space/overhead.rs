@@ -1,7 +1,8 @@
 //! Estimates the size of a log's entries alone, without reading all of them.
 //!
 //! The sparse index has file positions. The distance between two of them also covers sync points,
-//! footers, hard states and superseded entries. This module subtracts an upper bound of those.
+//! footers, hard states and superseded entries. This module subtracts an upper bound of those. So
+//! the estimate can be too low, by up to 64 bytes for each entry and about 9 KiB for each election.
 
 use crate::error::ReadError;
 use crate::format::{Footer, PREFIX_BYTES, SMALL_RECORD, TWIN_BLOCK, extent};
