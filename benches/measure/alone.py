@@ -1,4 +1,14 @@
-"""Measurements of graven alone: against the machine's limits, and with its features."""
+"""Measurements of graven alone: against the machine's limits, and with its features.
+
+Each limit is measured under the load of its row:
+
+- For appends it is the floor (`graven bench floor`): the same calls through QUIC and three logs,
+  without Raft. The floor has no sessions, one connection, and one answer for many appends. So it
+  is no limit for 64 separate callers, whose row has none.
+- For a subscriber it is QUIC alone, and for a fail-over the election timeout.
+- For a follower it is the slower of QUIC and writing a new file. For the row with a load, both are
+  measured while two nodes carry that load.
+"""
 
 import http.client
 import json
@@ -12,7 +22,7 @@ from functools import partial
 from typing import Any
 
 from bench import PATIENCE_S, Bench, Cluster, callers, checked, finish, in_turn, output, started
-from figures import Failed, Figures, Row
+from figures import Failed, Figures, Row, show, table
 from peers import Peers
 
 BULK = "append --clients 4 --connections 4 --batch 1000"
@@ -21,16 +31,17 @@ PIPELINED = "append --clients 1 --connections 1 --in-flight 64 --batch 1"
 CATCH_UP_RATE, CATCH_UP_BATCH = 20_000, 16
 # The shortest election timeout by default.
 ELECTION_MS = 150
-LIMIT_ROWS = [
+APPEND_ROWS = [
     Row("one caller, p50", "us", "one", "one limit"),
     Row("one caller with 64 appends in flight", "records/s", "pipelined", "pipelined limit"),
     Row("64 callers on four connections", "records/s", "many"),
     Row("bulk, 1,000 records a call", "MB/s", "bulk", "bulk limit"),
-    Row("a subscriber catches up", "MB/s", "read", "quic"),
-    Row("a follower catches up without load", "MB/s", "idle catch up", "copy"),
-    Row("the same beside 20,000 records/s", "MB/s", "catch up", "copy under load"),
     Row("from a killed leader to the next append", "ms", "failover", "election"),
+    Row("a follower catches up", "MB/s", "idle catch up", "copy"),
+    Row("the same beside 20,000 records/s", "MB/s", "catch up", "copy under load"),
 ]
+SUBSCRIBER_ROW = Row("a subscriber catches up", "MB/s", "read", "quic")
+LIMIT_ROWS = [*APPEND_ROWS, SUBSCRIBER_ROW]
 # The figures of the README.
 HEADLINE_ROWS = [row for row in LIMIT_ROWS if row.figure in ("one", "many", "bulk", "read", "failover")]
 
@@ -110,17 +121,23 @@ def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
     figures.add("election", ELECTION_MS)
 
 
+def render_subscriber(figures: Figures) -> str:
+    rate = SUBSCRIBER_ROW.value(figures)
+    ratio = show(SUBSCRIBER_ROW.ratio(figures), 2)
+    return f"A subscriber catches up on large batches at {rate}, which is {ratio} of the speed of QUIC alone.\n"
+
+
 def pipeline(bench: Bench, broker: str, arguments: str) -> Any:
     return json.loads(output([bench.program("pipeline"), "--brokers", broker, *arguments.split()]))
 
 
 FEATURE_ROWS = [
-    Row("a transaction with two streams and a key, against an append; HTTP, p50", "us", "transaction", "append"),
-    Row("`graven work --to`, against without", "records/s", "to", "without to"),
-    Row("`graven work --ordered`, against without", "records/s", "ordered", "without ordered"),
-    Row("lock and unlock, against two appends; p50", "us", "lock", "two appends"),
-    Row("64 callers to any of 10,000 streams, against one", "records/s", "any stream", "one stream"),
-    Row("64 callers over HTTP, against the library", "records/s", "http", "library"),
+    Row("a transaction with two streams and a key, to an append", "us", "transaction", "append"),
+    Row("lock and unlock, to two appends", "us", "lock", "two appends"),
+    Row("`graven work --to`, to plain `work`", "records/s", "to", "without to"),
+    Row("`graven work --ordered`, to plain `work`", "records/s", "ordered", "without ordered"),
+    Row("64 callers on 10,000 streams, to one stream", "records/s", "any stream", "one stream"),
+    Row("64 callers over HTTP, to the library", "records/s", "http", "library"),
 ]
 
 
@@ -147,8 +164,12 @@ def measure_features(bench: Bench, _: Peers, figures: Figures) -> None:
         figures.add("one stream", found["one_stream_per_s"])
 
 
+def render_features(figures: Figures) -> str:
+    return table(["", "relative speed"], [[row.what, show(row.ratio(figures), 2)] for row in FEATURE_ROWS])
+
+
 def transactions(bench: Bench, cluster: Cluster, figures: Figures) -> None:
-    """One caller sends appends and transactions in turns."""
+    """One caller sends appends and transactions in turns, over HTTP. The figures are their p50."""
     record = "x" * 256
     lines = [{"stream": "orders", "text": record}, {"stream": "mail", "text": record}, {"key": "stock", "value": "41"}]
     requests = {

@@ -1,4 +1,8 @@
-"""The archive: its size, its cost for appends, reads from it, and the memory of a compaction."""
+"""The archive: its size, its cost for appends, reads from it, and the memory of a compaction.
+
+The load is 400,000 JSON events of 1 KiB in 16 partitions, followed by `graven archive now`. The
+topic is read from the page cache and from the disk.
+"""
 
 import http.client
 import json
@@ -17,21 +21,19 @@ STREAMS = 1000
 # These threads read files for their own checks, not for a client.
 BACKGROUND_THREADS = ("graven-scrub", "graven-archive")
 ROWS = [
-    Row("an event, against its size", "bytes", "stored", "event"),
-    Row("against Kafka with zstd", "bytes", "stored", "kafka stored"),
+    Row("a stored event, against Kafka with zstd", "bytes", "stored", "kafka stored"),
     Row("archiving, against bulk appends", "MB/s", "archiving", "bulk"),
-    Row("64 callers meanwhile, against without", "records/s", "rate meanwhile", "rate before"),
-    Row("their p99", "ms", "p99 meanwhile", "p99 before"),
-    Row("reading the topic, against the log", "MB/s", "topic from archive", "topic from log"),
-    Row("the same from the disk", "MB/s", "cold topic from archive", "cold topic from log"),
-    Row("cold read of one stream in 1,000, against its compressed size", "kB", "cold read", "cold stream"),
+    Row("64 callers meanwhile, against without", "records/s", "rate meanwhile", "rate before", is_repeated=True),
+    Row("their p99", "ms", "p99 meanwhile", "p99 before", is_repeated=True),
+    Row("reading, against the log", "MB/s", "topic from archive", "topic from log"),
+    Row("the same without page cache", "MB/s", "cold topic from archive", "cold topic from log"),
+    Row("bytes read for one stream of 1,000, against its size", "kB", "cold read", "cold stream"),
 ]
-COMPACTION_ROWS = [Row("peak memory while compacting 10 million keys", "MiB", "memory")]
+COMPACTION_ROWS = [Row("memory for compacting 10 million keys", "MiB", "memory")]
 
 
 def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
     records = bench.size(400_000, 8000)
-    figures.add("event", EVENT_BYTES)
     bulk = f"append --dev --clients 4 --connections 4 --size 1K --batch 256 --seconds {bench.size(3)}"
     figures.take("bulk", lambda: bench.measure(bulk)["mb_per_second"])
     topic = ["stored", "archiving", "topic from log", "topic from archive"]

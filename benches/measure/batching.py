@@ -14,8 +14,11 @@ from regions import MEGABITS, Graven
 # `regions` has added the directory of this module to the path.
 from hosts import Network, missing_prerequisite
 
-# The records in an append, and the appends in flight.
-LOADS = list(product((1, 16, 256), (1, 8, 64)))
+# The records in an append.
+BATCHES = (1, 16, 256)
+IN_FLIGHT = (1, 8, 64)
+LOADS = list(product(BATCHES, IN_FLIGHT))
+PATHS = {"loopback": "loopback", "distant": "20 ms"}
 
 
 def names(path: str) -> list[str]:
@@ -46,12 +49,14 @@ def measure(bench: Bench, _: Peers, figures: Figures) -> None:
 
 
 def render(figures: Figures) -> str:
-    rows = []
-    for batch, in_flight in LOADS:
-        columns = product(("loopback", "distant"), ("rate", "p99"))
-        cells = [show(figures.median(f"{path} {batch} {in_flight} {figure}")) for path, figure in columns]
-        rows.append([str(batch), str(in_flight), *cells])
+    """Each load's rate and p99, relative to single appends with one in flight on the same path."""
 
-    return table(
-        ["records an append", "in flight", "loopback, records/s", "p99, ms", "20 ms, records/s", "p99, ms"], rows
-    )
+    def cell(path: str, batch: int, in_flight: int) -> str:
+        rate = figures.quotient(f"{path} {batch} {in_flight} rate", f"{path} 1 1 rate")
+        p99 = figures.quotient(f"{path} {batch} {in_flight} p99", f"{path} 1 1 p99")
+        return f"{show(rate, 2)} ({show(p99, 2)})"
+
+    rows = []
+    for (path, what), batch in product(PATHS.items(), BATCHES):
+        rows.append([what, str(batch), *(cell(path, batch, in_flight) for in_flight in IN_FLIGHT)])
+    return table(["round trip", "records an append", *(f"{count} in flight" for count in IN_FLIGHT)], rows)

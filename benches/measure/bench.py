@@ -34,8 +34,6 @@ class Bench:
     scratch: Path
     rounds: int
     is_tiny: bool
-    # The directory of an earlier build's programs.
-    baseline: Path | None = None
 
     def program(self, name: str) -> Path:
         if not (self.programs / name).exists():

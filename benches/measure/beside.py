@@ -1,4 +1,8 @@
-"""Comparisons with NATS JetStream and Kafka, under the same load in alternating rounds."""
+"""Comparisons with NATS JetStream and Kafka, under the same load in alternating rounds.
+
+`benches/src/bin/beside-nats/main.rs` describes the loads for NATS. Kafka's loads are those of
+`benches/pipeline` and `kafka_client.py`.
+"""
 
 from contextlib import ExitStack
 
@@ -8,13 +12,13 @@ from figures import Figures, Row
 from peers import Peers
 
 NATS_ROWS = [
-    Row("one caller", "records/s", "graven 1", "peer 1"),
-    Row("64 callers", "records/s", "graven 64", "peer 64"),
-    Row("their p99", "ms", "graven 64 p99", "peer 64 p99"),
-    Row("1,000 callers", "records/s", "graven 1000", "peer 1000"),
-    Row("their p99", "ms", "graven 1000 p99", "peer 1000 p99"),
+    Row("one caller", "records/s", "graven 1", "peer 1", is_repeated=True),
+    Row("64 callers", "records/s", "graven 64", "peer 64", is_repeated=True),
+    Row("their p99", "ms", "graven 64 p99", "peer 64 p99", is_repeated=True),
+    Row("1,000 connected callers", "records/s", "graven 1000 steady", "peer 1000 steady"),
+    Row("1,000 callers that connect first", "records/s", "graven 1000", "peer 1000", is_repeated=True),
+    Row("their p99", "ms", "graven 1000 p99", "peer 1000 p99", is_repeated=True),
     Row("their connecting", "ms", "graven 1000 connecting", "peer 1000 connecting"),
-    Row("their steady rate", "records/s", "graven 1000 steady", "peer 1000 steady"),
     Row("work queue, 64 callers", "records/s", "graven work", "peer work"),
 ]
 KAFKA_ROWS = [

@@ -1,4 +1,8 @@
-"""Reads from a bucket, as `benches/cold_reads.py` measures them."""
+"""Reads from a bucket, as `benches/cold_reads.py` measures them.
+
+It reads 1 GB of random text from a MinIO on the same machine, behind a proxy that delays each
+request. MinIO, the proxy and the reader compete with the appends for the processors.
+"""
 
 import re
 import sys
@@ -11,9 +15,9 @@ from peers import Peers
 SCRIPT = Path(__file__).resolve().parents[1] / "cold_reads.py"
 ROWS = [
     Row("first record from a bucket 50 ms away", "ms", "first"),
-    Row("one stream from there, against a download", "MB/s", "stream", "download"),
-    Row("the log from there, against a download", "MB/s", "log", "download"),
-    Row("p99 of appends meanwhile, against without", "us", "p99 meanwhile", "p99 before"),
+    Row("a stream from there, against a download", "MB/s", "stream", "download"),
+    Row("the whole log from there", "MB/s", "log", "download"),
+    Row("p99 of appends meanwhile", "us", "p99 meanwhile", "p99 before", is_repeated=True),
 ]
 PATTERNS = {
     "first": r"first old record: (\d+) ms",

@@ -1,11 +1,11 @@
-"""The README's chart: graven's ratios to its peers, as bars on a logarithmic axis."""
+"""The chart of graven's ratios to its peers, as bars on a logarithmic axis."""
 
 import math
 from html import escape
 
 from figures import Figures, Row, show
 
-WIDTH, LINE = 860, 24
+WIDTH, LINE = 700, 24
 # The position of the ratio 1, the width of a factor of 2, and the range of the axis in such factors.
 MIDDLE, DOUBLING, LEAST, MOST = 450, 45, -2, 3
 AHEAD, BEHIND, GREY = "#2166ac", "#d6604d", "#666"
@@ -20,12 +20,14 @@ def draw(groups: list[tuple[str, list[Row], Figures]]) -> str:
     for title, rows, figures in groups:
         y += LINE + 6
         parts.append(text(12, y, title, 'font-weight="bold"'))
-        parts.append(text(WIDTH - 12, y, "graven : peer", f'text-anchor="end" fill="{GREY}"'))
         for row in rows:
             y += LINE
-            what, figure, reference, _ = row.cells(figures)
-            parts += [text(24, y, what), text(WIDTH - 12, y, f"{figure} : {reference}", 'text-anchor="end"')]
-            if ratio := row.ratio(figures):
+            parts.append(text(24, y, row.what))
+
+            ratio = row.ratio(figures)
+            if isinstance(ratio, str):
+                parts.append(text(MIDDLE + 6, y, ratio))
+            else:
                 end = MIDDLE + DOUBLING * min(max(math.log2(ratio), LEAST), MOST)
                 place = f'x="{min(end, MIDDLE):.0f}" y="{y - 13}" width="{abs(end - MIDDLE):.0f}" height="16"'
                 parts.append(f'<rect {place} fill="{AHEAD if ratio >= 1 else BEHIND}"/>')

@@ -1,6 +1,20 @@
 """Consumers of graven beside those of NATS JetStream: latency, processor time and catching up.
 
-Each load gets a new cluster. The nodes' memory is measured for graven only.
+Each load gets a new cluster. One process appends single records at even intervals. Another runs
+the readers, each with default options and its own connection to the leader. Latency counts from
+the call of an append until a reader has the record. Both systems sync before they acknowledge, and
+use mutual TLS on a loopback device with an MTU of 1,500.
+
+- The nodes' processor time includes the appends and the heartbeats. graven's readers get a
+  heartbeat each second, and connect to a second node while they are idle.
+- The nodes' memory is measured for graven only, without maps, after the last delivery. Segments
+  have 16 MiB, so that a cluster starts sooner.
+- NATS places each ordered consumer on any server, so about two thirds of its deliveries take
+  another hop. It keeps a position for each consumer, which pulls 500 records at a time.
+- graven's 1,000 streams are 1,000 subjects of one stream in NATS, where each stream would be a
+  Raft group.
+- The records for catching up are written with 64 appends in flight, and graven stores concurrent
+  appends in one entry. Both systems read from the page cache, and the time includes connecting.
 """
 
 import sys
@@ -9,7 +23,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench import Bench, field_of, in_turn
-from figures import Figures, Row, show, table
+from figures import Figures, Row, comparison, show, table
 from peers import Peers
 from reader_loads import Servers, graven_servers, nats_servers
 
@@ -66,13 +80,13 @@ def compared(what: str, unit: str, load: Load, figure: str) -> Row:
 
 
 ROWS = [
-    compared("one reader, 200 appends a second, p50", "ms", ONE, "p50"),
-    compared("100 readers of a stream, 100 appends a second, p50", "ms", HUNDRED, "p50"),
-    compared("1,000 readers of a stream, 100 appends a second, p99", "ms", BUSY, "p99"),
-    compared("the nodes' processor time for each of those deliveries", "us", BUSY, "nodes us"),
-    compared("1,000 readers of a stream, 10 appends a second, p99", "ms", QUIET, "p99"),
-    compared("1,000 streams with a reader each, 333 appends a second, p99", "ms", SPREAD, "p99"),
-    compared(f"a reader catches up on {REPLAYED_RECORDS:,} single appends", "ms", Replay(), "ms"),
+    compared("one reader, 200 appends/s, p50", "ms", ONE, "p50"),
+    compared("100 readers, 100 appends/s, p50", "ms", HUNDRED, "p50"),
+    compared("1,000 readers, 10 appends/s, p99", "ms", QUIET, "p99"),
+    compared("1,000 readers, 100 appends/s (overload), p99", "ms", BUSY, "p99"),
+    compared("the nodes' processor time for each delivery", "us", BUSY, "nodes us"),
+    compared("1,000 streams with a reader each, 333 appends/s, p99", "ms", SPREAD, "p99"),
+    compared(f"catching up on {REPLAYED_RECORDS:,} single appends", "ms", Replay(), "ms"),
 ]
 HEADLINE_ROW = Row("from an append to its consumer, p50", "ms", f"graven {ONE} p50")
 MEMORY_FIGURES = ("largest MiB", "total MiB")
@@ -177,12 +191,12 @@ def memory_mib(pid: int) -> float:
 
 
 def render(figures: Figures) -> str:
-    memory = [
-        [f"{load.readers:,}", *(show(figures.median(f"graven {load} {name}")) for name in MEMORY_FIGURES)]
-        for load in (ONE, QUIET, LARGEST)
-    ]
-    comparison = table(["", *SYSTEMS, "ratio"], [row.cells(figures) for row in ROWS])
-    return comparison + "\n" + table(["readers", "graven's largest node, MiB", "all three nodes, MiB"], memory)
+    one, crowd, largest = (show(figures.median(f"graven {load} largest MiB")) for load in (ONE, QUIET, LARGEST))
+    memory = (
+        f"The busiest node uses {one} MiB with one reader, {crowd} MiB with {QUIET.readers:,}, and {largest} MiB"
+        f" with {LARGEST.readers:,} on {LARGEST.readers // READERS_PER_CONNECTION} connections."
+    )
+    return f"{comparison(ROWS, figures, 'ratio to NATS')}\n{memory}\n"
 
 
 def render_samples(figures: Figures) -> str:

@@ -1,13 +1,17 @@
-"""The log against the raw disk, by sync method and batch size, as `graven bench fsync` measures them."""
+"""The log against the raw disk, by sync method and batch size, as `graven bench fsync` measures them.
+
+One writer syncs after each batch, without Raft or a network. The raw file is zero-filled like a
+segment. The log writes 160 bytes of headers besides each batch, so its writes are not aligned to
+blocks. For `direct`, the raw file uses `O_DSYNC` and the log a separate `fdatasync`.
+"""
 
 from bench import Bench
-from figures import Figures, Row, show
+from figures import Figures, show, table
 from peers import Peers
 
 # The benchmark's name of each method, and its value of `wal.sync`.
 METHODS = {"pwrite+fdatasync": "fdatasync", "dsync": "dsync", "direct+dsync": "direct"}
 BATCHES = {512: "512 B", 4 << 10: "4 KiB", 64 << 10: "64 KiB", 1 << 20: "1 MiB"}
-HEAD = ["`wal.sync`", "batch", "log, syncs/s", "raw file, syncs/s", "ratio", "log, MB/s", "log, p99 us"]
 KINDS = ("log", "raw", "MB/s", "p99")
 
 
@@ -25,12 +29,17 @@ def measure(bench: Bench, _: Peers, figures: Figures) -> None:
                 figures.add(f"{name} p99", row["p99_us"])
 
 
-def cells(figures: Figures) -> list[list[str]]:
+def render(figures: Figures) -> str:
+    """The figures of the default method, and the speed of the other methods relative to it."""
+    default, *others = METHODS
+
     rows = []
-    for method, setting in METHODS.items():
-        for batch, size in BATCHES.items():
-            name = f"{method} {batch}"
-            rates = Row(name, "syncs/s", f"{name} log", f"{name} raw").cells(figures)[1:]
-            details = [show(figures.median(f"{name} {kind}")) for kind in ("MB/s", "p99")]
-            rows.append([f"`{setting}`", size, *rates, *details])
-    return rows
+    for batch, size in BATCHES.items():
+        name = f"{default} {batch}"
+        measured = [show(figures.median(f"{name} {kind}")) for kind in ("log", "MB/s", "p99")]
+        ratios = [figures.quotient(f"{name} log", f"{name} raw")]
+        ratios += [figures.quotient(f"{method} {batch} log", f"{name} log") for method in others]
+        rows.append([size, *measured, *(show(ratio, 2) for ratio in ratios)])
+
+    head = ["batch", "syncs/s", "MB/s", "p99, us", "ratio to a raw file"]
+    return table([*head, *(f"`{METHODS[method]}`" for method in others)], rows)

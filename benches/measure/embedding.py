@@ -1,4 +1,9 @@
-"""Embedded nodes beside dragonboat and hashicorp/raft: three processes, loaded from inside one of them."""
+"""Embedded nodes beside dragonboat and hashicorp/raft: three processes, loaded from inside one of them.
+
+All use syncs, mutual TLS and a state machine that does nothing. Each caller waits for one call at
+a time. dragonboat runs on Pebble, with the better of two write buffers, and hashicorp/raft on
+raft-wal.
+"""
 
 import os
 import select
@@ -10,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench import PATIENCE_S, Bench, Command, free_ports, in_turn, output
-from figures import Failed, Figures, Row, show, table
+from figures import Failed, Figures, show, table
 from peers import Peers
 
 PEERS = ["dragonboat-8M", "dragonboat-128M", "hashicorp"]
@@ -113,20 +118,17 @@ def best(figures: Figures, names: list[str]) -> str:
 
 
 def render(figures: Figures) -> str:
-    def ratio(figure: str, reference: str) -> str:
-        return show(Row("", "records/s", figure, reference).ratio(figures) or "", 2)
-
     rows = []
     for run in PROPOSALS:
         own = run.name()
         dragonboat = best(figures, [run.name(library) for library in PEERS if library.startswith("dragonboat")])
-        hashicorp = run.name("hashicorp")
-        rates = [show(figures.median(name)) for name in (own, dragonboat, hashicorp)]
-        submits = [ratio(Run("submit", run.callers, run.size, follower).name(), own) for follower in (False, True)]
-        lead = ratio(own, best(figures, [dragonboat, hashicorp]))
-        rows.append([f"{run.callers:,}, {run.size}", *rates, lead, *submits])
+        submits = [Run("submit", run.callers, run.size, follower).name() for follower in (False, True)]
 
-    head = ["callers, bytes", "`propose`, records/s", "dragonboat", "hashicorp/raft", "ratio to the better"]
+        ratios = [figures.quotient(own, peer) for peer in (dragonboat, run.name("hashicorp"))]
+        ratios += [figures.quotient(submit, own) for submit in submits]
+        rows.append([f"{run.callers:,}, {run.size}", show(figures.median(own)), *(show(ratio, 2) for ratio in ratios)])
+
+    head = ["callers, bytes", "`propose`, records/s", "to dragonboat", "to hashicorp/raft"]
     batches = [f"{show(figures.median(run.name()))} records/s of {run.size} bytes" for run in BATCHES]
-    sentence = f"\n{BATCH_CALLERS} callers of `submit_batch`, with 100 records a call: {', and '.join(batches)}.\n"
-    return table([*head, "`submit` to `propose`", "the same at a follower"], rows) + sentence
+    sentence = f"\n{BATCH_CALLERS} callers of `submit_batch`, with 100 records a call, reach {', or '.join(batches)}.\n"
+    return table([*head, "`submit` to `propose`", "at a follower"], rows) + sentence

@@ -56,6 +56,14 @@ class Figures:
             return statistics.median(self.samples[name])
         return self.missing.get(name, FAILED if self.samples or self.missing else UNMEASURED)
 
+    def quotient(self, name: str, divisor: str) -> float | str:
+        """The quotient of two medians, or the word for why there is none."""
+        above = self.median(name)
+        below = self.median(divisor)
+        if isinstance(above, str):
+            return above
+        return below if isinstance(below, str) else above / below
+
 
 @dataclass(frozen=True)
 class Row:
@@ -65,18 +73,22 @@ class Row:
     unit: str
     figure: str
     reference: str | None = None
+    # The page gives one figure for each load. A further measurement of a load shows only its ratio.
+    is_repeated: bool = False
 
-    def ratio(self, figures: Figures) -> float | None:
-        """Above 1 if the figure is better than its reference."""
-        figure, reference = figures.median(self.figure), figures.median(self.reference or "")
-        if isinstance(figure, str) or isinstance(reference, str):
-            return None
-        return figure / reference if self.unit.endswith("/s") else reference / figure
+    def value(self, figures: Figures) -> str:
+        return "" if self.is_repeated else with_unit(figures.median(self.figure), self.unit)
+
+    def ratio(self, figures: Figures) -> float | str:
+        """Above 1 if the figure is better than its reference. Empty if the row has no reference."""
+        if not self.reference:
+            return ""
+        if self.unit.endswith("/s"):
+            return figures.quotient(self.figure, self.reference)
+        return figures.quotient(self.reference, self.figure)
 
     def cells(self, figures: Figures) -> list[str]:
-        reference = show(figures.median(self.reference)) if self.reference else ""
-        ratio = self.ratio(figures)
-        return [f"{self.what}, {self.unit}", show(figures.median(self.figure)), reference, show(ratio or "", 2)]
+        return [self.what, self.value(figures), show(self.ratio(figures), 2)]
 
 
 def show(value: float | str, digits: int = 3) -> str:
@@ -85,6 +97,15 @@ def show(value: float | str, digits: int = 3) -> str:
         return value
     rounded = float(f"{value:.{digits}g}")
     return f"{rounded:,.{max(0, digits - 1 - math.floor(math.log10(rounded)))}f}"
+
+
+def with_unit(value: float | str, unit: str) -> str:
+    return value if isinstance(value, str) else f"{show(value)} {unit}"
+
+
+def comparison(rows: list[Row], figures: Figures, heading: str) -> str:
+    """A table of graven's figures, and of their ratios under `heading`."""
+    return table(["", "graven", heading], [row.cells(figures) for row in rows])
 
 
 def table(head: list[str], rows: list[list[str]]) -> str:

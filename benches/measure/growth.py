@@ -1,4 +1,12 @@
-"""How costs grow with ten times the log, and with ten times the streams."""
+"""How costs grow with ten times the log, and with ten times the streams.
+
+Ten concurrent writers spread records of 4 kB over all streams. Memory is measured after the
+writing. The other costs follow a restart with an empty page cache, and reads go over HTTP. A
+fail-over includes the start of `graven append`.
+
+The scrubber is in its first pass meanwhile, in which each node reads its whole log at 32 MiB a
+second. That pass shares the disk with the readers, and counts as processor time when idle.
+"""
 
 import http.client
 import json
@@ -7,27 +15,26 @@ import signal
 import statistics
 import time
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-import idle_readers
 from archive import evict
 from bench import PATIENCE_S, Bench, Cluster, callers, field_of, finish, started, thread_seconds
-from figures import Failed, Figures, show, table
+from figures import Failed, Figures, Row, show, table
 from peers import Peers
 
 # Each writer has a topic, whose partitions are the streams.
 WRITERS = 10
 RECORD_BYTES = 4000
-ROWS = {
-    "first": "the first record of a stream, ms",
-    "search": "a search by time, ms",
-    "append": "an append, p50, us",
-    "restart": "a restart of all nodes, ms",
-    "failover": "a fail-over, ms",
-    "memory": "the leader's memory without maps, MiB",
-    "idle": "its processor time when idle, ms/s",
-}
+ROWS = [
+    Row("a stream's first record", "ms", "first"),
+    Row("a search by time", "ms", "search"),
+    Row("an append, p50", "us", "append", is_repeated=True),
+    Row("a fail-over", "ms", "failover", is_repeated=True),
+    Row("restarting all nodes", "ms", "restart"),
+    Row("the leader's memory", "MiB", "memory"),
+    Row("its processor time when idle", "ms/s", "idle"),
+]
 
 
 @dataclass(frozen=True)
@@ -42,7 +49,7 @@ SIZES = [Size("base", 1, 1000), Size("log", 10, 1000), Size("streams", 1, 10_000
 
 def measure(bench: Bench, _: Peers, figures: Figures) -> None:
     """Fills a cluster of each size, and then lets them take turns. Only one runs at a time."""
-    with figures.attempt(*(f"{size.name} {row}" for size in SIZES for row in ROWS)), ExitStack() as clusters:
+    with figures.attempt(*(f"{size.name} {row.figure}" for size in SIZES for row in ROWS)), ExitStack() as clusters:
         filled = []
         for size in SIZES:
             cluster = clusters.enter_context(bench.cluster())
@@ -82,10 +89,7 @@ def fill(cluster: Cluster, gigabytes: int) -> int:
 
 
 def measure_costs(bench: Bench, cluster: Cluster, figures: Figures, size: str, middle_ms: int) -> None:
-    """Starts and stops the cluster. Its page cache is empty at first, because only the small logs would fit.
-
-    The scrubber is in its first pass throughout, as after any start.
-    """
+    """Starts and stops the cluster. Its page cache is empty at first, because only the small logs would fit."""
     bench.settle()
     evict(cluster.home)
     begun = time.monotonic()
@@ -128,16 +132,10 @@ def idle_ms_per_second(pid: int, seconds: int) -> float:
     return 1000 * used / seconds
 
 
-def render(figures: Figures, readers: Figures) -> str:
+def render(figures: Figures) -> str:
     rows = []
-    for row, what in ROWS.items():
-        base = figures.median(f"base {row}")
-        cells = [what, show(base)]
-        for size in ("log", "streams"):
-            grown = figures.median(f"{size} {row}")
-            factor = "" if isinstance(base, str) or isinstance(grown, str) else show(grown / base, 2)
-            cells += [show(grown), factor]
-        rows.append(cells)
-
-    head = ["", "1 GB, 1,000 streams", "10 GB", "factor", "10,000 streams", "factor"]
-    return table(head, rows) + "\n" + idle_readers.render(readers)
+    for row in ROWS:
+        base = replace(row, figure=f"base {row.figure}")
+        factors = [figures.quotient(f"{size} {row.figure}", base.figure) for size in ("log", "streams")]
+        rows.append([row.what, base.value(figures), *(show(factor, 2) for factor in factors)])
+    return table(["", "1 GB, 1,000 streams", "factor at 10 GB", "factor at 10,000 streams"], rows)

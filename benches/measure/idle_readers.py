@@ -1,4 +1,4 @@
-"""What idle readers cost the leader: for each append, and for each second. A part of the table of growth.
+"""What idle readers cost the leader: for each append, and for each second.
 
 An idle reader gets a heartbeat every few seconds, however many appends there are. So the leader's processor time
 is measured twice, with a few appends and with as many as one caller can make. The difference is the cost of the
@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing, contextmanager
 from typing import NamedTuple
 
 from bench import PATIENCE_S, Bench, Cluster, thread_seconds
-from figures import Failed, Figures, Skipped, show, table
+from figures import Failed, Figures, Skipped, show
 from peers import Peers
 
 READERS, WATCHES, TOPICS = 10_000, 1000, 50
@@ -24,7 +24,8 @@ PERIOD_S = 4
 TRICKLE_PAUSE_S = 0.25
 # Readers connect in groups that fit into the node's listen queue.
 CONNECTING_MAX = 100
-ROWS = {"append": "the leader's processor time for an append, us", "second": "and besides its appends, ms/s"}
+# The leader's processor time for an append, and for a second without its appends.
+COSTS = ("append", "second")
 
 
 class Usage(NamedTuple):
@@ -37,7 +38,7 @@ class Usage(NamedTuple):
 def measure(bench: Bench, _: Peers, figures: Figures) -> None:
     readers = bench.size(READERS, 20)
     watches = bench.size(WATCHES, 2)
-    with figures.attempt(*(f"{side} {row}" for side in ("alone", "crowded") for row in ROWS)):
+    with figures.attempt(*(f"{side} {row}" for side in ("alone", "crowded") for row in COSTS)):
         allow_open_files(readers + watches + 4096)
         with bench.cluster(f"http.connections={READERS + WATCHES + 100}") as cluster:
             with connect(cluster) as connection:
@@ -132,12 +133,8 @@ def usage(cluster: Cluster, seconds: int, pause_s: float) -> Usage:
 
 
 def render(figures: Figures) -> str:
-    rows = []
-    for row, what in ROWS.items():
-        alone = figures.median(f"alone {row}")
-        crowded = figures.median(f"crowded {row}")
-        factor = "" if isinstance(alone, str) or isinstance(crowded, str) else show(crowded / alone, 3)
-        rows.append([what, show(alone), show(crowded), factor])
-
-    crowd = f"{READERS:,} idle readers of topics and prefixes, {WATCHES:,} key watches"
-    return table(["", "no readers", crowd, "factor"], rows)
+    append, second = (show(figures.quotient(f"crowded {cost}", f"alone {cost}"), 2) for cost in COSTS)
+    return (
+        f"With {READERS:,} idle readers and {WATCHES:,} key watches, the leader takes {append} times the processor"
+        f" time for an append, and {second} times as much between appends.\n"
+    )

@@ -1,4 +1,8 @@
-"""The clients for Python and JavaScript, beside those of a NATS that syncs each append."""
+"""The clients for Python and JavaScript, beside those of a NATS that syncs each append.
+
+One process uses the client for asyncio or Node.js, and connects to the leader without TLS. A caller
+appends one record at a time. Reading covers the records of that run.
+"""
 
 import json
 import shutil
@@ -15,7 +19,7 @@ from peers import HERE, Peers
 ROOT = HERE.parents[1]
 PYTHON_PACKAGES = ["httptools==0.9.0", "certifi", "nats-py==2.17.0"]
 JS_PACKAGE = "nats@2.29.3"
-LOADS = {"256": "256 concurrent appends", "1": "one caller", "read": "reading"}
+LOADS = {"256": "256 callers", "1": "one caller", "read": "reading"}
 ROWS = [
     Row(f"{language}, {what}", "records/s", f"graven {language} {load}", f"peer {language} {load}")
     for language in ("Python", "JavaScript")

@@ -1,4 +1,10 @@
-"""graven and NATS JetStream with three nodes on links of 100 Mbit/s. The callers are on the leader's host."""
+"""graven and NATS JetStream with three nodes on links of 100 Mbit/s. The callers are on the leader's host.
+
+A link's queue holds one round trip, and a reordered packet is 2 ms late. The callers pipeline 32
+appends of 128 kB. Throughput is the share of the link that carries records, of which headers leave
+0.95 to 0.96. Acknowledgements arrive in bursts, so a run of six seconds can exceed that by a few
+hundredths. The follower lacks 120 MB, and its time includes its start.
+"""
 
 import subprocess
 import sys
@@ -25,9 +31,9 @@ BULK = "bench append --json --clients 1 --connections 1 --in-flight 32 --size 10
 ROWS = {
     "latency": "one caller, p50 in round trips",
     "pipelined": "pipelined appends",
-    "second client": "the same beside a second client",
-    "reordered": "the same with 1 % of the packets reordered",
-    "lossy": "the same with 1 % loss",
+    "second client": "beside a second client",
+    "reordered": "with 1 % reordering",
+    "lossy": "with 1 % loss",
     "catch up": "a follower catches up",
 }
 
@@ -183,5 +189,5 @@ def render(figures: Figures) -> str:
     def cell(column: str, row: str) -> str:
         return show(figures.median(f"{column} {row}"), 3 if row == "latency" else 2)
 
-    head = ["", *(column.replace(" ", " at ") + " ms" for column in columns)]
+    head = ["", *(column.replace(" ", ", ") + " ms" for column in columns)]
     return table(head, [[what, *(cell(column, row) for column in columns)] for row, what in ROWS.items()])

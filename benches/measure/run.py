@@ -5,6 +5,9 @@ Needs Linux, Python 3.11, and about 40 GB of disk. NATS and two Raft libraries a
 with Maven and Java 17, and its client with pip; a peer that cannot be installed is SKIPPED. The samples are kept in
 benches/measure/results.json, so a run of some sections keeps the others. The exit status is 1 if a
 measurement has failed.
+
+The sections `zones`, `pauses`, `regions`, `batching`, `leader` and `consumers` need root, and some of them a C
+compiler or openssl. The section `wal` needs 8 GB of free memory. Each section's file describes its method.
 """
 
 import argparse
@@ -14,12 +17,14 @@ import os
 import platform
 import re
 import signal
+import string
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -44,7 +49,7 @@ import regions  # noqa: E402
 import wal  # noqa: E402
 import zones  # noqa: E402
 from bench import Bench, output  # noqa: E402
-from figures import FAILED, Figures, Row, Skipped, table  # noqa: E402
+from figures import FAILED, UNMEASURED, Figures, Row, Skipped, comparison, table  # noqa: E402
 from peers import Peers  # noqa: E402
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -83,8 +88,14 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
 }
 # These run only when they are named. Their rows join the table of the archive.
 OPTIONAL = {"compaction": archive.COMPACTION_ROWS, "bucket": bucket.ROWS}
-# The sections whose rows are in the block of another one.
-SHOWN_IN = dict.fromkeys(OPTIONAL, "archive") | {"readers": "growth"}
+
+
+@dataclass(frozen=True)
+class Block:
+    """A generated part of the page, and the sections whose figures it shows."""
+
+    text: str
+    sections: list[str]
 
 
 def parse_options() -> argparse.Namespace:
@@ -95,7 +106,6 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("sections", nargs="*", help=f"of {', '.join(SECTIONS)}; by default all but {' and '.join(OPTIONAL)}")
     add("--programs", type=path, metavar="DIR", help=f"the output of `{BUILD}` or `{WAL_BUILD}`, instead of building")
-    add("--baseline", type=path, metavar="DIR", help="the programs of version 0.1.5, for the section `leader`")
     add("--work", type=path, metavar="DIR", default=TARGET / "measure", help="for peers and data; its disk is measured")
     add("--nats", type=path, metavar="PROGRAM", help="an installed nats-server")
     add("--nats-readers", type=path, metavar="PROGRAM", help="a build of benches/measure/nats-readers")
@@ -165,63 +175,110 @@ def figures_of(results: dict[str, Any], section: str) -> Figures:
     return Figures(results[section]["samples"], results[section]["missing"]) if section in results else Figures()
 
 
-def blocks(results: dict[str, Any]) -> dict[str, str]:
-    """The generated parts of the page, by the names in their markers."""
+def blocks(results: dict[str, Any]) -> dict[str, Block]:
+    """The blocks of figures, by the names in their markers."""
 
-    def cells(section: str, rows: list[Row]) -> list[list[str]]:
-        return [row.cells(figures_of(results, section)) for row in rows]
+    def block(section: str, render: Callable[[Figures], str]) -> Block:
+        return Block(render(figures_of(results, section)), [section])
 
-    optional = [row for section, rows in OPTIONAL.items() if section in results for row in cells(section, rows)]
-    # The section `wal` has its own program, and names its machine itself.
-    of_graven = [section for name, section in results.items() if name != "wal"]
-    machines = sorted({section["machine"] for section in of_graven}) or ["not measured"]
-    builds = len({section["build"] for section in of_graven})
-    commits = sorted({f"commit `{section['commit']}`" for section in of_graven if section.get("commit")})
+    def compared(section: str, rows: list[Row], heading: str) -> Block:
+        return Block(comparison(rows, figures_of(results, section), heading), [section])
+
     return {
-        "machine": "; ".join(machines + commits) + (f"; {builds} different builds" if builds > 1 else ""),
-        "disk": table(disk.HEAD, disk.cells(figures_of(results, "disk"))),
-        "wal": wal.render(figures_of(results, "wal"), results.get("wal", {}).get("machine")),
-        "limits": table(["", "graven", "limit", "ratio"], cells("limits", alone.LIMIT_ROWS)),
-        "batching": batching.render(figures_of(results, "batching")),
-        "growth": growth.render(figures_of(results, "growth"), figures_of(results, "readers")),
-        "leader": leader.render(figures_of(results, "leader")),
-        "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
-        "consumers": consumers.render(figures_of(results, "consumers")),
-        "clients": table(["", "graven", "NATS", "ratio"], cells("clients", languages.ROWS)),
-        "kafka": table(["", "graven", "Kafka", "ratio"], cells("kafka", beside.KAFKA_ROWS)),
-        "embedding": embedding.render(figures_of(results, "embedding")),
-        "curve": zones.render_curve(figures_of(results, "zones")),
-        "zones": zones.render_ratios(figures_of(results, "zones"), zones.RATIOS),
-        "pauses": zones.render_ratios(figures_of(results, "pauses"), zones.PAUSE_RATIOS),
-        "regions": regions.render(figures_of(results, "regions")),
-        "features": table(["", "graven", "against", "ratio"], cells("features", alone.FEATURE_ROWS)),
-        "archive": table(["", "graven", "against", "ratio"], cells("archive", archive.ROWS) + optional),
+        "limits": compared("limits", alone.APPEND_ROWS, "ratio to the limit"),
+        "batching": block("batching", batching.render),
+        "consumers": block("consumers", consumers.render),
+        "subscriber": block("limits", alone.render_subscriber),
+        "disk": block("disk", disk.render),
+        "curve": block("zones", zones.render_curve),
+        "zones": block("zones", zones.render_ratios),
+        "pauses": block("pauses", zones.render_pauses),
+        "regions": block("regions", regions.render),
+        "leader": block("leader", leader.render),
+        "growth": block("growth", growth.render),
+        "readers": block("readers", idle_readers.render),
+        "features": block("features", alone.render_features),
+        "archive": archive_block(results),
+        "nats": compared("nats", beside.NATS_ROWS, "ratio to NATS"),
+        "clients": compared("clients", languages.ROWS, "ratio to NATS"),
+        "kafka": compared("kafka", beside.KAFKA_ROWS, "ratio to Kafka"),
+        "embedding": block("embedding", embedding.render),
+        "wal": block("wal", wal.render),
     }
 
 
-def readme_blocks(results: dict[str, Any]) -> dict[str, str]:
-    limits = figures_of(results, "limits")
-    rows = [row.cells(limits) for row in alone.HEADLINE_ROWS]
-    rows.append(consumers.HEADLINE_ROW.cells(figures_of(results, "consumers")))
-    return {"limits": table(["", "measured"], [cells[:2] for cells in rows])}
+def archive_block(results: dict[str, Any]) -> Block:
+    shown = {"archive": archive.ROWS} | {section: rows for section, rows in OPTIONAL.items() if section in results}
+    cells = [row.cells(figures_of(results, section)) for section, rows in shown.items() for row in rows]
+    return Block(table(["", "graven", "ratio"], cells), list(shown))
 
 
-def filled(path: str, parts: dict[str, str], results: dict[str, Any]) -> str:
+def machine_letters(results: dict[str, Any]) -> dict[str, str]:
+    """The letter by which the page names each machine."""
+    machines = sorted({section["machine"] for section in results.values()})
+    return dict(zip(machines, string.ascii_uppercase, strict=False))
+
+
+def machine_list(results: dict[str, Any]) -> str:
+    lines = []
+    for description, letter in machine_letters(results).items():
+        sections = [section for section in results.values() if section["machine"] == description]
+        commits = sorted({f"`{section['commit']}`" for section in sections if section.get("commit")})
+        built = f"; graven at {' and '.join(commits)}" if commits else ""
+        lines.append(f"- **Machine {letter}**: {description}{built}.\n")
+    return "".join(lines) or f"{UNMEASURED}\n"
+
+
+def origin_note(results: dict[str, Any], sections: list[str]) -> str:
+    """Names the machine of these sections, or of each if they differ."""
+    letters = machine_letters(results)
+    origins = {
+        name: f"Machine {letters[section['machine']]}" + (", debug build" if section["is_debug"] else "")
+        for name, section in results.items()
+        if name in sections
+    }
+    if len(set(origins.values())) > 1:
+        return " ".join(f"*{origin}: `{name}`.*" for name, origin in origins.items())
+    return "".join(f"*{origin}.*" for origin in set(origins.values()))
+
+
+def page_parts(results: dict[str, Any]) -> dict[str, str]:
+    parts = {"machines": machine_list(results)}
+    for name, block in blocks(results).items():
+        # Without a blank line, the note would be a row of the table.
+        gap = "\n" if block.text.endswith("|\n") else ""
+        parts[name] = f"{block.text}{gap}{origin_note(results, block.sections)}\n"
+    return parts
+
+
+def readme_parts(results: dict[str, Any]) -> dict[str, str]:
+    shown = {"limits": alone.HEADLINE_ROWS, "consumers": [consumers.HEADLINE_ROW]}
+    cells = [[row.what, row.value(figures_of(results, section))] for section, rows in shown.items() for row in rows]
+    text = table(["", "measured"], cells)
+
+    sections = [results[name] for name in shown if name in results]
+    if len({section["machine"] for section in sections}) > 1:
+        text += "\nThe last row comes from a different machine.\n"
+    if any(section["is_debug"] for section in sections):
+        text += "\nThese figures are from a debug build.\n"
+    return {"limits": text}
+
+
+def filled(path: str, parts: dict[str, str]) -> str:
     """The text of a page with these parts between their markers."""
     page = (ROOT / path).read_text()
-    for name, block in parts.items():
+    for name, part in parts.items():
         before, marker, rest = page.partition(f"<!--{name}-->")
         if not marker or "<!--end-->" not in rest:
             sys.exit(f"{path} lacks the markers of {name}")
 
-        note = "\nThese figures are from a debug build.\n" if results.get(name, {}).get("is_debug") else ""
-        page = before + marker + ("\n" if "\n" in block else "") + block + note + rest[rest.index("<!--end-->") :]
+        page = f"{before}{marker}\n{part}{rest[rest.index('<!--end-->') :]}"
     return page
 
 
 def write(results: dict[str, Any], into: Path) -> None:
-    page = filled(PAGE, blocks(results), results)
-    readme = filled(README, readme_blocks(results), results)
+    page = filled(PAGE, page_parts(results))
+    readme = filled(README, readme_parts(results))
     peers = [
         ("Against NATS JetStream that syncs each append", beside.NATS_ROWS, figures_of(results, "nats")),
         ("Against Kafka that does not sync", beside.KAFKA_ROWS, figures_of(results, "kafka")),
@@ -285,7 +342,7 @@ def main() -> None:
         begun, figures = time.monotonic(), Figures()
         with tempfile.TemporaryDirectory(dir=options.work) as scratch:
             rounds = 1 if options.tiny else options.rounds
-            bench = Bench(programs, Path(scratch), rounds, options.tiny, options.baseline)
+            bench = Bench(programs, Path(scratch), rounds, options.tiny)
             SECTIONS[name][0](bench, peers, figures)
         origin = {"machine": machine(options.work), "build": build, "is_debug": programs.name == "debug"}
         if name != "wal":
@@ -293,7 +350,7 @@ def main() -> None:
         results[name] = origin | vars(figures)
         write(results, into)
         print(f"{name} took {time.monotonic() - begun:.0f} s", file=sys.stderr)
-        print(blocks(results)[SHOWN_IN.get(name, name)], flush=True)
+        print(*(block.text for block in blocks(results).values() if name in block.sections), sep="\n", flush=True)
     sys.exit(any(FAILED in results[name]["missing"].values() for name in names))
 
 

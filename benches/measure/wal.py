@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from bench import Bench, Command, output
-from figures import Figures, Row, show, table
+from figures import Figures, Row, show, table, with_unit
 from peers import Peers
 
 PROGRAM = "wal-peers"
@@ -20,7 +20,7 @@ class Comparison:
     what: str
     load: str
     unit: str
-    # The peers that count for the ratio.
+    # The peers that have a comparable figure.
     rivals: tuple[str, ...] = PEERS
 
     def figure(self, library: str) -> str:
@@ -28,12 +28,8 @@ class Comparison:
 
     def cells(self, figures: Figures) -> list[str]:
         own = self.figure("journal")
-        peers = [show(figures.median(self.figure(peer))) if self.rivals else "" for peer in PEERS]
-
-        ratios = [Row(self.what, self.unit, own, self.figure(peer)).ratio(figures) for peer in self.rivals]
-        # If one rival's figure is missing, the best is unknown.
-        lowest = min((ratio or 0 for ratio in ratios), default=0)
-        return [f"{self.what}, {self.unit}", show(figures.median(own)), *peers, show(lowest or "", 2)]
+        rows = [Row(self.what, self.unit, own, self.figure(peer) if peer in self.rivals else None) for peer in PEERS]
+        return [self.what, with_unit(figures.median(own), self.unit), *(show(row.ratio(figures), 2) for row in rows)]
 
 
 COMPARISONS = [
@@ -43,20 +39,14 @@ COMPARISONS = [
     Comparison("1,024 async tasks", "tasks 1024", "appends/s", rivals=()),
     Comparison("bulk", "bulk", "MB/s"),
     Comparison("opening 500 MB", "open", "ms"),
-    Comparison("reading in order, with copies", "scan copied", "MB/s"),
-    Comparison("reading in order, borrowed", "scan borrowed", "MB/s"),
+    Comparison("reading in order", "scan copied", "MB/s"),
+    Comparison("the same without copying", "scan borrowed", "MB/s"),
     Comparison("reading at random", "random", "reads/s", rivals=("okaywal", "raft-engine")),
-    Comparison("an item of 32 bytes on disk, in batches of 100", "size in batches of 100", "bytes"),
-    Comparison("the same item, synced alone", "size in batches of 1", "bytes"),
+    Comparison("size of a 32-byte item, batched", "size in batches of 100", "bytes"),
+    Comparison("the same, synced alone", "size in batches of 1", "bytes"),
 ]
-# The rows of the second table, by the names that the program prints.
-GROWTH = {
-    "open, ms": "opening, ms",
-    "resident after opening, MiB": "resident memory after opening, MiB",
-    "anonymous after opening, MiB": "the same without maps, MiB",
-    "resident after reading, MiB": "resident memory after reading everything, MiB",
-    "anonymous after reading, MiB": "the same without maps, MiB",
-}
+# The figures of a small and of a large journal, by the names that the program prints.
+GROWTH = ("open, ms", "resident after reading, MiB")
 
 
 def measure(bench: Bench, _peers: Peers, figures: Figures) -> None:
@@ -73,15 +63,10 @@ def measure(bench: Bench, _peers: Peers, figures: Figures) -> None:
             figures.add(f"{library} {name}", float(value))
 
 
-def render(figures: Figures, machine: str | None) -> str:
-    comparisons = table(["", "`Journal`", *PEERS, "ratio to the best"], [row.cells(figures) for row in COMPARISONS])
+def render(figures: Figures) -> str:
+    head = ["", "`Journal`", *(f"to {peer}" for peer in PEERS)]
+    comparisons = table(head, [row.cells(figures) for row in COMPARISONS])
 
-    rows = []
-    for name, what in GROWTH.items():
-        small = figures.median(f"journal small: {name}")
-        large = figures.median(f"journal large: {name}")
-        factor = "" if isinstance(small, str) or isinstance(large, str) else show(large / small, 2)
-        rows.append([what, show(small), show(large), factor])
-    growth = table(["`Journal` in a fresh process", "0.5 GB", "5 GB", "factor"], rows)
-
-    return f"{comparisons}\n{growth}" + (f"\nBoth tables were measured on {machine}.\n" if machine else "")
+    opening, memory = (show(figures.quotient(f"journal large: {name}", f"journal small: {name}"), 2) for name in GROWTH)
+    growth = f"A journal ten times as large takes {opening} times as long to open, and {memory} times the memory."
+    return f"{comparisons}\n{growth}\n"

@@ -1,6 +1,16 @@
 """Replication between three zones: emulated links, syncs that take a stated time, and steady traffic.
 
-The nodes keep their files in memory, and `slow_syncs.c` delays each sync.
+The links have an MTU of 1,500, and the callers are on the leader's host. The nodes keep their files
+in memory, and `slow_syncs.c` delays each sync, for both systems.
+
+- The curve: appends arrive at random times. Latency counts from the planned moment, so a stall
+  also counts against the appends that it held back.
+- Bulk: a load is one client with 4 MB in flight, and a light client appends ten times a second.
+  Faster processors speed up the load with a fast disk but not the one with slow syncs, so their
+  quotient can fall below 0.5.
+- Pauses: one node's disk completes no sync for 200 ms of each second. graven also takes appends to
+  a stream with one reader, which uses the Rust client and starts at the leader. The reader's
+  latency counts from the call of the append. With two processors, the nodes have no sender threads.
 """
 
 import json
@@ -69,22 +79,20 @@ STEADY = "--clients 16 --connections 4 --in-flight 256 --batch 1 --rate"
 BULK = "--clients 1 --connections 1 --in-flight 64 --size 1000 --batch 64"
 
 RATIOS = [
-    Ratio("p50 at 500 appends a second, to one caller's; 2 ms, syncs of 1 ms", "graven 500 p50", "near caller"),
+    Ratio("p50 at 500 appends/s, to a lone caller's", "graven 500 p50", "near caller"),
     Ratio("the same at 8 ms with a fast disk", "far steady", "far caller"),
-    Ratio("a load beside a light client of another name, to the load alone; syncs of 3 ms", "beside", "alone"),
-    Ratio("two such loads together, to one alone", "together", "alone"),
-    Ratio("that light client's p50 meanwhile, to a sync", "light client", "network sync"),
-    Ratio("a load with syncs of 10 ms, to the same with a fast disk", "slow disk", "fast disk"),
-    Ratio("a load at an MTU of 1,500, to the same on loopback", "small mtu", "fast disk"),
+    Ratio("bulk rate beside a light client, to alone", "beside", "alone"),
+    Ratio("that client's p50, to a sync of 3 ms", "light client", "network sync"),
+    Ratio("rate of two bulk clients, to one", "together", "alone"),
+    Ratio("bulk rate with syncs of 10 ms, to a fast disk", "slow disk", "fast disk"),
+    Ratio("bulk rate at MTU 1,500, to loopback", "small mtu", "fast disk"),
 ]
-PAUSE_RATIOS = [
-    Ratio("p99 while the leader's disk pauses, to a follower's", "graven leader pauses", "graven follower pauses"),
-    Ratio("the same for NATS", "NATS leader pauses", "NATS follower pauses"),
-    Ratio("p99 while the leader's disk pauses, to that of NATS", "graven leader pauses", "NATS leader pauses"),
-    Ratio("a reader's p99 while the leader's disk pauses, to a follower's", "reader leader", "reader follower"),
-    Ratio("a reader's longest delay when the leader's disk hangs, to an append's", "reader hung", "append hung"),
-]
-UNITS = {"alone": "MB/s", "fast disk": "MB/s"}
+# The rows of the table of pauses. `{}` stands for the role of the node whose disk pauses.
+PAUSE_ROWS = {
+    "graven's appends": "graven {} pauses",
+    "NATS's appends": "NATS {} pauses",
+    "graven's reader": "reader {}",
+}
 
 
 def with_slow_syncs(bench: Bench, sync_ms: int) -> list[Word]:
@@ -351,11 +359,17 @@ def render_curve(figures: Figures) -> str:
     return table(["appends a second", *(f"{system}, {percentile}, ms" for system, percentile in columns)], rows)
 
 
-def render_ratios(figures: Figures, rows: list[Ratio]) -> str:
-    def cells(row: Ratio) -> list[str]:
-        figure = figures.median(row.figure)
-        reference = figures.median(row.reference)
-        ratio = "" if isinstance(figure, str) or isinstance(reference, str) else figure / reference
-        return [row.what, UNITS.get(row.reference, "ms"), show(figure), show(reference), show(ratio)]
+def render_ratios(figures: Figures) -> str:
+    return table(["", "quotient"], [[row.what, show(figures.quotient(row.figure, row.reference), 2)] for row in RATIOS])
 
-    return table(["", "unit", "measured", "against", "quotient"], [cells(row) for row in rows])
+
+def render_pauses(figures: Figures) -> str:
+    rows = [
+        [what, *(show(figures.median(name.format(role))) for role in ("follower", "leader"))]
+        for what, name in PAUSE_ROWS.items()
+    ]
+    pauses = table(["p99, ms", "a follower's disk", "the leader's disk"], rows)
+
+    append, reader = (show(figures.median(f"{who} hung")) for who in ("append", "reader"))
+    hung = f"If the leader's disk hangs for good, appends take at most {append} ms, and the reader waits {reader} ms."
+    return f"{pauses}\n{hung}\n"

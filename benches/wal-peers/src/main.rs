@@ -1,6 +1,25 @@
 //! A benchmark of graven-wal's `Journal` and three other write-ahead logs, for Linux.
 //!
-//! `docs/evaluate/performance.md` has the method and the results. `--help` lists the loads.
+//! `docs/evaluate/performance.md` has the results, and `--help` lists the loads. To run one load:
+//!
+//! ```sh
+//! cargo run --release --manifest-path benches/wal-peers/Cargo.toml -- DIRECTORY bulk --rounds 3
+//! ```
+//!
+//! The libraries run in one process. In a round they take turns, and the next round starts with
+//! another one.
+//!
+//! - A write load fails if an append returns before a sync that started during the call has
+//!   succeeded. Only the journal runs async tasks, because no peer returns a future.
+//! - Files have 64 MiB. Those of okaywal and raft-engine are zero-filled before the threads start.
+//!   The journal zero-fills by itself while it is timed, and raft-log cannot.
+//! - Reads use a cleanly closed log with items of 1,000 bytes, and verify checksums. Borrowed items
+//!   point into the journal's memory map.
+//! - Sizes on disk exclude preallocated space. The journal's items share the headers of their
+//!   entry, so an item that is synced alone takes several times as much space as in a peer.
+//! - Resident memory includes the mapped pages of segments, which the kernel can reclaim.
+//!
+//! The modules in `logs` have each library's settings.
 
 mod growth;
 mod logs;

@@ -5,6 +5,8 @@
 //! is killed. The logs and raw files of all values of `wal.sync` take turns in short time slices,
 //! so that other load on the machine affects all alike. Then the default log writes alone. Every
 //! reported rate is work divided by time; medians only compare the methods.
+//!
+//! `docs/operate/disk.md` explains the verdict to users.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
