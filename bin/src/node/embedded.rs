@@ -89,11 +89,22 @@ impl<M: StateMachine> Node<M> {
             return Err(StartError::Retention { file: config.file });
         }
 
-        let mut started = start_when_ports_are_free(config).await?;
+        let started = start_when_ports_are_free(config).await?;
+
+        // The machine's methods may block. If this future is dropped, so is the finished node.
+        match task::spawn_blocking(move || Node::with_machine(started, machine)).await {
+            Ok(node) => node,
+            Err(cause) if cause.is_panic() => std::panic::resume_unwind(cause.into_panic()),
+            Err(cause) => Err(StartError::Thread(std::io::Error::other(cause))),
+        }
+    }
+
+    /// Lets a started node apply its log to `machine`. Blocks.
+    fn with_machine(mut started: Started, machine: M) -> Result<Node<M>, StartError> {
         let (machine, applying) = match Machine::start(&started.threads, machine) {
             Ok(running) => running,
             Err(cause) => {
-                started.stop().await;
+                tokio::runtime::Handle::current().block_on(started.stop());
                 return Err(cause);
             }
         };

@@ -69,6 +69,35 @@ fn apply_may_block_on_locks_and_runtimes() {
     });
 }
 
+/// A store that reads its offset through an async driver.
+struct AsyncStore(Ledger, Arc<tokio::sync::Mutex<u64>>);
+
+impl StateMachine for AsyncStore {
+    type Response = u64;
+    type Snapshot = Ledger;
+
+    fn apply(&mut self, batch: &[Record], out: &mut Vec<u64>) -> Result<(), ApplyError> {
+        *self.1.blocking_lock() += batch.len() as u64;
+        self.0.apply(batch, out)
+    }
+
+    fn applied(&self) -> Option<u64> {
+        Some(*tokio::runtime::Handle::current().block_on(self.1.lock()))
+    }
+
+    fn snapshot(&mut self) -> Ledger {
+        self.0
+    }
+}
+
+#[test]
+fn applied_may_block_at_the_start_too() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(1, |_| AsyncStore(Ledger::default(), Arc::default())).await.expect("starts");
+        assert_eq!(cluster.nodes()[0].submit("x").await, Ok(1));
+    });
+}
+
 #[test]
 fn a_panic_in_a_query_fails_only_that_query() {
     runtime().block_on(async {
