@@ -15,6 +15,7 @@ import socket
 import ssl
 import subprocess
 import tomllib
+from collections.abc import Sequence
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
@@ -145,12 +146,14 @@ class Installation:
         self.ship(name, directory)
         self.start(name)
 
-    def start(self, name: str, user: int = SERVICE_USER) -> None:
-        assert not (refusal := self.try_start(name, user)), f"{name} did not start: {refusal}"
+    def start(self, name: str, user: int = SERVICE_USER, wrapper: Sequence[str] = ()) -> None:
+        assert not (refusal := self.try_start(name, user, wrapper)), f"{name} did not start: {refusal}"
 
-    def try_start(self, name: str, user: int = SERVICE_USER) -> subprocess.CompletedProcess[str] | None:
+    def try_start(
+        self, name: str, user: int = SERVICE_USER, wrapper: Sequence[str] = ()
+    ) -> subprocess.CompletedProcess[str] | None:
         """Returns the exit status and the output of a node that does not start."""
-        command = ["bin/graven", "start", f"--config=hosts/{name}/graven.toml"]
+        command = [*wrapper, "bin/graven", "start", f"--config=hosts/{name}/graven.toml"]
         log = Path(f"{name}.log")
         with log.open("ab") as output:
             begin = output.tell()

@@ -37,7 +37,9 @@ FOR_ANY: list[Procedure] = [
     slips.lose_file,
     slips.lose_credentials,
     slips.start_as_root,
+    slips.start_in_container,
     slips.forget_chown,
+    slips.keep_old_retention,
     slips.use_outdated_directory,
 ]
 FOR_THREE: list[Procedure] = [
@@ -71,7 +73,7 @@ def play(site: Installation, seed: int, deadline: float) -> None:
 
 
 def procedures(cluster: Cluster) -> None:
-    need("openssl", "jq")
+    need("openssl", "jq", "setpriv")
     seconds = float(os.environ.get("GRAVEN_SECONDS", 7200 if os.environ.get("GRAVEN_LONG") == "1" else 60))
     deadline = time.monotonic() + seconds
 

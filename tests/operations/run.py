@@ -48,6 +48,7 @@ SHORT = (
     refused_writes.shared_blocks,
     refused_writes.used_up_quota,
     standby.standby,
+    standby.recovered_standby_keeps_its_vote,
 )
 LONG = (
     reserves.lagging_node,

@@ -146,6 +146,38 @@ def start_as_root(site: Installation, random: Random) -> None:
     site.start(name)
 
 
+def start_in_container(site: Installation, random: Random) -> None:
+    """Root runs on another user's volume, and may give files away but not use those of others."""
+    name = random.choice(site.names)
+    site.stop(name)
+    site.must(f"chmod -R a+rwX hosts/{name}")
+
+    site.start(name, user=0, wrapper=("setpriv", "--bounding-set=-all,+chown"))
+    manual_steps.shorten_log(site, random)
+    site.patiently(f"graven read --node {name} --linearizable --format none")
+    site.stop(name)
+    site.must(f"chown -R {SERVICE_USER}:{SERVICE_USER} hosts/{name}; chmod -R go= hosts/{name}")
+    site.start(name)
+
+
+def keep_old_retention(site: Installation, random: Random) -> None:
+    """A new node's file is overwritten with old settings. Its promotion warns of that."""
+    name, said = manual_steps.join(site)
+    site.stop(name)
+    site.must(f"sed -i.right 's/^bytes = .*/bytes = \"50G\"/' hosts/{name}/graven.toml")
+    site.start(name)
+    site.patiently(advised(said, "graven member add"))
+
+    old = random.choice(site.names[:-1])
+    warning = site.patiently(f"graven member replace -q {old} {name}")
+    assert f"retention.bytes of {name} keeps less" in warning, warning
+    manual_steps.retire(site, old)
+
+    site.stop(name)
+    site.must(f"mv hosts/{name}/graven.toml.right hosts/{name}/graven.toml")
+    site.start(name)
+
+
 def forget_chown(site: Installation, random: Random) -> None:
     """Root has copied some of a node's files, and they belong to root now."""
     name = random.choice(site.names)

@@ -5,7 +5,9 @@ import re
 import signal
 from pathlib import Path
 
-from installation import MANUAL, Installation
+import manual_steps
+import slips
+from installation import MANUAL, Installation, advised
 
 from nodes import Cluster, wait_for
 
@@ -53,3 +55,20 @@ def standby(cluster: Cluster) -> None:
     site.patiently(f"echo new | graven append --stream s {loader}")
     assert site.patiently(f"graven read -q --stream s {loader}") == f"{kept}new\n"
     assert site.run("graven read --node standby").returncode == 5
+
+
+def recovered_standby_keeps_its_vote(cluster: Cluster) -> None:
+    """The audit log knows it only as a learner, and a repeated `member replace` goes by that log."""
+    site = Installation(cluster.program)
+    site.create(1)
+    name, said = manual_steps.join(site)
+    site.patiently(advised(said, "graven member add"))
+    site.check()
+    manual_steps.recover_from(site, name)
+
+    site.stop(name, how=signal.SIGKILL)
+    slips.start_on_new_disk(site, name)
+    site.patiently(f"graven member replace {name} {name}")
+
+    events = re.findall(rf"(add|promote|remove) {name}\b", site.patiently("graven audit"))
+    assert events == ["add", "promote", "remove", "add", "promote"], events
