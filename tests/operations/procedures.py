@@ -36,6 +36,7 @@ FOR_ANY: list[Procedure] = [
     manual_steps.lose_disk_of_learner,
     slips.lose_file,
     slips.lose_credentials,
+    slips.overwrite_newest_segment,
     slips.start_as_root,
     slips.start_in_container,
     slips.forget_chown,

@@ -20,9 +20,9 @@ DISPENSABLE = ["peers.toml", "reset.key", "graven.pid", "data/cut", "data/*.rese
 FETCHED = ["data/archive-*"]
 
 
-def sealed_segments(site: Installation, name: str) -> list[Path]:
-    segments = json.loads(site.run(f"graven wal inspect --json hosts/{name}/data").stdout)["segments"]
-    return [Path(f"hosts/{name}/data/{segment['segment']}.seg") for segment in segments if segment["state"] == "sealed"]
+def segments(site: Installation, name: str, state: str) -> list[Path]:
+    listed = json.loads(site.run(f"graven wal inspect --json hosts/{name}/data").stdout)["segments"]
+    return [Path(f"hosts/{name}/data/{segment['segment']}.seg") for segment in listed if segment["state"] == state]
 
 
 def files_of(name: str, pattern: str) -> list[Path]:
@@ -58,7 +58,7 @@ def lose_file(site: Installation, random: Random) -> None:
     if len(site.names) > 1:
         kinds += [files_of(name, pattern) for pattern in FETCHED]
     if len(site.names) > 1 and is_stopped:
-        kinds.append(sealed_segments(site, name)[-1:])
+        kinds.append(segments(site, name, "sealed")[-1:])
 
     file = random.choice(random.choice([files for files in kinds if files]))
     if random.random() < 0.5:
@@ -78,15 +78,21 @@ def remove_quarantine(site: Installation, name: str) -> None:
 
 def renew_as_advised(site: Installation, name: str) -> None:
     """Gives a stopped node, whose certificate or key is wrong, the new ones that its start and `doctor` advise."""
-    command = advised(refused_start(site, name), "graven certs node")
+    said = refused_start(site, name)
+    command = advised(said, "graven certs node")
     doctor = site.run(f"graven doctor --config hosts/{name}/graven.toml").stdout
     assert command in doctor and "new node" not in doctor, f"doctor disagrees with the start: {doctor}"
 
-    site.must(command.replace("DIR", "cluster") + (" --request" if site.authority else ""))
+    option = " --request" if site.authority else ""
+    site.must(command.replace("DIR", "cluster") + option)
     site.sign(f"cluster/{name}/node")
     site.must(f"cp cluster/{name}/node.key cluster/{name}/node.crt hosts/{name}")
     site.must(f"chown -R {SERVICE_USER}:{SERVICE_USER} hosts/{name}")
     site.start(name)
+
+    if "graven certs renew" in said:
+        site.must(advised(said, "graven certs renew").replace("DIR", "cluster") + option)
+        site.deliver_certificate(name)
 
 
 def lose_credentials(site: Installation, random: Random) -> None:
@@ -131,6 +137,29 @@ def swap_file(site: Installation, random: Random) -> None:
         if kind == "data/released" and random.random() < 0.5:
             (home / kind).write_bytes(earlier)
         site.start(name)
+
+
+def overwrite_newest_segment(site: Installation, random: Random) -> None:
+    """A lagging node's file of the same name is still a spare. The start must notice what it has replaced."""
+    name = random.choice(site.names)
+    site.append(random.randint(130, 260))
+    site.patiently(f"graven read --node {name} --linearizable --format none")
+    site.stop(name)
+
+    # A node that was idle has begun its newest segment without any entry.
+    [active] = segments(site, name, "active")
+    last_entry = site.run(f"graven wal inspect --entries hosts/{name}/data | tail -n 1").stdout
+    if active.stem not in last_entry:
+        site.start(name)
+        return
+
+    own = active.read_bytes()
+    shutil.copyfile(files_of(name, "data/*.seg")[-1], active)
+    assert site.run(f"graven doctor --config hosts/{name}/graven.toml").returncode == 6, "doctor sees no loss"
+    assert (refusal := site.try_start(name)) and refusal.returncode == 6, f"{name} starts without its newest segment"
+
+    active.write_bytes(own)
+    site.start(name)
 
 
 def start_as_root(site: Installation, random: Random) -> None:
@@ -187,7 +216,7 @@ def forget_chown(site: Installation, random: Random) -> None:
     site.must(f"chown -R 0:0 hosts/{name}{files}")
 
     command = advised(refused_start(site, name), "chown")
-    if files.startswith("/data/"):
+    if files:
         doctor = site.run(f"graven doctor --config hosts/{name}/graven.toml").stdout
         assert command in doctor, f"doctor disagrees with the start: {doctor}"
     site.must(command)
