@@ -2,6 +2,7 @@
 //! `doctor` both advise it.
 
 use graven_net::tls::{self, Identity, TlsError};
+use graven_node::certificate::advertised;
 use graven_node::config::{NodeConfig, split_address};
 use graven_wal::{RealDisk, inspect};
 
@@ -36,10 +37,19 @@ pub(crate) fn for_foreign(config: &NodeConfig) -> String {
 /// How to give the node a new key and certificate.
 pub(crate) fn reissue(config: &NodeConfig) -> String {
     let name = &config.name;
-    let address = &config.advertise.client;
-    let host = split_address(address).map_or(address.as_str(), |(host, _)| host);
+    let host = host_of(&config.advertise.client);
     let command = format!("graven certs node {name} --address {host} --dir DIR");
-    format!("run `{command}`, and copy DIR/{name}/node.key and node.crt here; {DIR}")
+    let mut steps = format!("run `{command}`, and copy DIR/{name}/node.key and node.crt here");
+
+    // Only a running node tells the administrator's commands all of its addresses.
+    if advertised(config).any(|address| host_of(address) != host) {
+        steps += &format!("; once the node runs, `graven certs renew {name} --dir DIR` adds its host for Kafka");
+    }
+    format!("{steps}; {DIR}")
+}
+
+fn host_of(address: &str) -> &str {
+    split_address(address).map_or(address, |(host, _)| host)
 }
 
 const DIR: &str = "DIR is the directory that `graven init` made";
