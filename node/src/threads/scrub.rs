@@ -11,8 +11,7 @@
 //! Opening a log reads little more than segment footers, so older damage is found only by the
 //! scrubber's first pass. That pass runs at the configured rate, and later ones more slowly.
 //!
-//! While repairable damage is known, the node neither votes nor leads
-//! ([`graven_replica::Replica::note_damage`]).
+//! While repairable damage is known, the node neither votes nor leads: see [`Abstention`].
 //!
 //! [`DamageReports`]: crate::disk::damage::DamageReports
 
@@ -25,8 +24,9 @@ use std::time::{Duration, Instant};
 
 use graven_frame::Frame;
 use graven_net::server::NodeState;
-use graven_raft::Index;
+use graven_raft::{Index, Tick};
 use graven_replica::Replica;
+use graven_replica::disk::abstention::{Abstention, Unrepaired};
 use graven_replica::features::reports::needed_files::NeededFile;
 use graven_wal::repair::{self, Filled, RepairError, RepairStep, SegmentRepair};
 use graven_wal::{Damage, LogReader, RealDisk, ScrubError, ScrubPosition, SegmentId, Wal};
@@ -51,11 +51,7 @@ use crate::transfer::fetch_entries::{Fetcher, Hole, Round};
 /// noticeably.
 const STEP_BYTES: u64 = 256 << 10;
 /// Longest time for which unrepaired log damage keeps this node from voting and leading. A repair
-/// normally takes seconds. The limit matters if all nodes have the same damage: without it, they
-/// could never elect a leader.
-///
-/// Voting is safe despite the damage, because elections compare only the logs' ends, which are
-/// intact.
+/// normally takes seconds.
 const ABSTAIN_MAX: Duration = Duration::from_secs(60);
 /// After its first pass over the log, the scrubber slows down by this factor, because new damage
 /// develops only over weeks.
@@ -139,7 +135,8 @@ fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
             pass: None,
             position: Position::Log(ScrubPosition::default()),
             first_pass: true,
-            is_abstaining: false,
+            abstention: Abstention::default(),
+            started: Instant::now(),
         };
         tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => {}
@@ -159,8 +156,9 @@ struct State {
     pass: Option<Pass>,
     position: Position,
     first_pass: bool,
-    /// Whether the protocol thread was last told that log damage keeps this node from voting.
-    is_abstaining: bool,
+    abstention: Abstention,
+    /// The origin of [`State::now`].
+    started: Instant,
 }
 
 /// How far the current scrub pass has got. A pass verifies the log first, then the checkpoints.
@@ -172,17 +170,8 @@ enum Position {
 
 struct Broken {
     damage: Damage,
-    since: Instant,
+    state: Unrepaired,
     retry_at: Instant,
-    /// Whether the last attempt showed that no other node has the missing entries.
-    hopeless: bool,
-}
-
-impl Broken {
-    /// Whether this node must abstain from elections because of this damage.
-    fn keeps_from_voting(&self, now: Instant) -> bool {
-        !self.hopeless && now.saturating_duration_since(self.since) < ABSTAIN_MAX
-    }
 }
 
 impl State {
@@ -339,9 +328,8 @@ impl State {
         }
 
         error!("damage found in the log of this running node: {damage}; its entries are fetched from other nodes");
-        let now = Instant::now();
-        let hopeless = self.others().is_empty();
-        self.broken.insert(damage.segment, Broken { damage, since: now, retry_at: now, hopeless });
+        let state = Unrepaired { since: self.now(), is_hopeless: self.others().is_empty() };
+        self.broken.insert(damage.segment, Broken { damage, state, retry_at: Instant::now() });
     }
 
     /// Retries the repair of each damaged segment whose retry time has come.
@@ -374,7 +362,7 @@ impl State {
                         self.request_repair_at_start();
                     }
                     if let Some(broken) = self.broken.get_mut(&damage.segment) {
-                        broken.hopeless = matches!(why, NotRepaired::Nobody(_) | NotRepaired::Alone);
+                        broken.state.is_hopeless = matches!(why, NotRepaired::Nobody(_) | NotRepaired::Alone);
                         broken.retry_at = Instant::now() + RETRY;
                     }
                 }
@@ -399,25 +387,23 @@ impl State {
         }
     }
 
-    /// Tells the protocol thread whether log damage keeps this node from voting and leading. The
-    /// message is repeated while the damage lasts, so that a damaged leader retries a failed
-    /// leadership transfer.
+    /// Tells the protocol thread whether log damage keeps this node from voting and leading.
     async fn tell_protocol(&mut self) {
-        let now = Instant::now();
-        let damaged = self.broken.values().any(|broken| broken.keeps_from_voting(now));
-        if damaged != self.is_abstaining {
-            if damaged {
-                warn!("this node neither votes nor leads until its log is repaired");
-            } else {
-                info!("this node votes again");
-            }
-        }
+        let has_abstained = self.abstention.is_abstaining();
+        let segments = self.broken.values().map(|broken| broken.state);
+        let Some(abstains) = self.abstention.update(self.now(), ABSTAIN_MAX, segments) else { return };
 
-        if damaged || self.is_abstaining {
-            self.is_abstaining = damaged;
-            // The channel is closed if the node is stopping.
-            let _ = self.scrubber.log.inputs.send(Input::Damaged(damaged)).await;
+        if !abstains {
+            info!("this node votes again");
+        } else if !has_abstained {
+            warn!("this node neither votes nor leads until its log is repaired");
         }
+        // The channel is closed if the node is stopping.
+        let _ = self.scrubber.log.inputs.send(Input::Damaged(abstains)).await;
+    }
+
+    fn now(&self) -> Tick {
+        Tick(self.started.elapsed().as_micros() as u64)
     }
 
     fn publish_health(&self) {

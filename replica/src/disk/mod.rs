@@ -3,12 +3,13 @@
 //! # Where the code is
 //!
 //! - **A leader with a slow disk**: `slow_leader.rs`.
-//! - **Damage**: `recovery_mode.rs` (no vote until the log is complete). Elsewhere:
-//!   `wal/src/repair/mod.rs`; at start `node/src/transfer/startup_repair.rs`, while running
-//!   `node/src/threads/scrub.rs`.
+//! - **Damage**: `recovery_mode.rs` (no vote until the log is complete), `abstention.rs` (nor
+//!   during a repair). Elsewhere: `wal/src/repair/mod.rs`; at start
+//!   `node/src/transfer/startup_repair.rs`, while running `node/src/threads/scrub.rs`.
 //! - **Deleted files**: `features/reports/needed_files.rs`. Elsewhere: the periodic check for
 //!   missing files (file check) in `node/src/threads/scrub.rs`.
 
+pub mod abstention;
 pub(crate) mod checkpoint;
 pub mod jobs;
 pub(crate) mod queue;

@@ -2,11 +2,15 @@
 //! sealed segments in steps and repairs damaged ones with frames of other nodes. During a repair
 //! the node accepts entries but does not vote. Readers report damage too.
 //!
-//! Two simplifications: it reads faster, and a node restarts if a segment can be repaired only
-//! while the log is closed.
+//! It shares the rule for voting, [`Abstention`], with the daemon. It differs in two ways: its
+//! times are shorter, and a node restarts if a segment can be repaired only while the log is
+//! closed.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use graven_raft::Tick;
+use graven_replica::disk::abstention::{Abstention, Unrepaired};
 use graven_wal::repair::{self, RepairError, RepairStep, SegmentRepair};
 use graven_wal::sim::SimDisk;
 use graven_wal::{ScrubError, ScrubPosition, SegmentId};
@@ -18,7 +22,7 @@ const STEP_BYTES: u64 = 8 << 10;
 /// Delay before a failed repair is retried.
 const AGAIN_US: u64 = 20_000;
 /// How long damage keeps a node from voting: long enough to reach other nodes.
-const ABSTAIN_MAX_US: u64 = 3_000_000;
+const ABSTAIN_MAX: Duration = Duration::from_secs(3);
 /// Time without a successful repair after which the node is restarted.
 const RESTART_US: u64 = 400_000;
 
@@ -34,16 +38,13 @@ pub(crate) struct Scrub {
     clean: bool,
     broken: BTreeMap<SegmentId, Broken>,
     mender: Option<(SegmentId, SegmentRepair<SimDisk>)>,
-    /// Whether damage was reported to the replica.
-    told: bool,
+    abstention: Abstention,
 }
 
 #[derive(Clone, Copy)]
 struct Broken {
-    since_us: u64,
+    state: Unrepaired,
     again_us: u64,
-    /// All other nodes answered, and none has the missing frames.
-    hopeless: bool,
 }
 
 impl Scrub {
@@ -55,7 +56,8 @@ impl Scrub {
     /// Notes that `segment` is damaged.
     pub(crate) fn found(&mut self, segment: SegmentId, now_us: u64) {
         self.clean = false;
-        self.broken.entry(segment).or_insert(Broken { since_us: now_us, again_us: now_us, hopeless: false });
+        let state = Unrepaired { since: Tick(now_us), is_hopeless: false };
+        self.broken.entry(segment).or_insert(Broken { state, again_us: now_us });
     }
 }
 
@@ -213,8 +215,9 @@ impl Cluster {
         let now_us = self.now_us;
         let Some(process) = &mut self.node_mut(node).process else { return };
         let Some(broken) = process.scrub.broken.get_mut(&segment) else { return };
-        (broken.again_us, broken.hopeless) = (now_us + AGAIN_US, hopeless);
-        if now_us >= broken.since_us + RESTART_US {
+        broken.again_us = now_us + AGAIN_US;
+        broken.state.is_hopeless = hopeless;
+        if Tick(now_us) >= broken.state.since.after(RESTART_US) {
             let asked = repair::request_at_start(process.wal.disk());
             self.crash(node, asked.is_err());
         }
@@ -224,12 +227,10 @@ impl Cluster {
     fn tell_damage(&mut self, node: u64, life: u64) -> Checked {
         let now_us = self.now_us;
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
-        let keeps = |broken: &Broken| !broken.hopeless && now_us < broken.since_us + ABSTAIN_MAX_US;
-        let damaged = process.scrub.broken.values().any(keeps);
-        let told = std::mem::replace(&mut process.scrub.told, damaged);
-        if damaged || told {
-            return self.input_of(node, life, |replica, now| replica.note_damage(now, damaged));
-        }
-        Ok(())
+        let segments = process.scrub.broken.values().map(|broken| broken.state);
+        let Some(abstains) = process.scrub.abstention.update(Tick(now_us), ABSTAIN_MAX, segments) else {
+            return Ok(());
+        };
+        self.input_of(node, life, |replica, now| replica.note_damage(now, abstains))
     }
 }
