@@ -376,7 +376,7 @@ impl NamedStream {
         let (id, is_new) = match self.inner.run(&CreateForAppend::new(self.name(), append)).await {
             // The leader is too old to check the first append, so the stream is created
             // unconditionally.
-            Err(failure) if failure.code == ErrorCode::Usage => self.open(StreamAttributes::default()).await?,
+            Err(failure) if failure.is_node_too_old() => self.open(StreamAttributes::default()).await?,
             reply => reply??,
         };
         self.shared.created.store(if is_new { id } else { 0 }, Ordering::Relaxed);

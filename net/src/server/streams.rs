@@ -102,7 +102,7 @@ pub(super) async fn serve_unary<S: Service>(
 
 /// The answer to a request from a newer client, of a kind that this build does not know.
 pub(super) fn unknown_request() -> Response {
-    Response::Failed(Failure::refused(ErrorCode::Usage, "this node does not know the request; upgrade it first"))
+    Response::Failed(Failure::unknown_request())
 }
 
 async fn serve_request<S: Service>(

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use graven_net::server::{Caller, MemberChange, Request, Response};
+use graven_net::server::{Caller, Failure, MemberChange, Request, Response};
 use graven_protocol::stream_retention::{CreateStream, StreamRetention};
 use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_replica::features::cursors::table::Move;
@@ -16,7 +16,6 @@ use tracing::info;
 use super::access::{audit, rights, tokens};
 use super::cluster::members;
 use super::operations::execute::Execute as _;
-use super::operations::unknown_request;
 use super::status::{self, fields};
 use super::storage::snapshots;
 use super::{cursors, locks, streams};
@@ -116,7 +115,7 @@ async fn change(log: &ReplicatedLog, caller: &Caller, request: Request) -> Resul
         Request::CloseStream { id, producer } => submit(log, caller, StreamCommand::Close { id, producer }).await,
         Request::DropStream { id } => submit(log, caller, StreamCommand::Drop(id)).await,
         Request::TouchStream { id } => submit(log, caller, StreamCommand::Touch(id)).await,
-        _ => Err(unknown_request().into()),
+        _ => Err(Failure::unknown_request().into()),
     }
 }
 

@@ -7,4 +7,5 @@ pub mod incarnation;
 pub mod operation;
 pub(crate) mod requests;
 pub(crate) mod stream_kind;
+mod too_old;
 pub mod wire;

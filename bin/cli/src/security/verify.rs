@@ -141,7 +141,7 @@ impl Verify {
                 None => client.run(&ListChains).await,
             };
             chains = match listed {
-                Err(error) if error.code() == ErrorCode::Usage => Vec::new(),
+                Err(error) if error.failure().is_node_too_old() => Vec::new(),
                 listed => listed?,
             };
         }

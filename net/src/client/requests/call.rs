@@ -174,12 +174,11 @@ fn exchange(
         // connection when it sees an unknown kind of stream.
         let needed_level = if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL };
         if link.feature_level < needed_level {
-            let message = format!("node {} does not support this request; upgrade it first", link.name);
             // The node is too old for this request. For an operation (a request to the node
             // itself), return `usage`, because `unavailable` would be retried until the timeout.
             // The caller can then use its fallback for old nodes at once.
             let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
-            return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
+            return Ok(Reply::Failed(Failure::unsupported_by(code, &link.name, link.feature_level)));
         }
 
         let reply = match link.tcp() {
@@ -198,15 +197,11 @@ fn exchange(
     })
 }
 
-/// Key of a failure detail that is set when a node is too old to support operations. The value is
-/// that node's feature level.
-const OLD_LEVEL: &str = "feature_level";
-
-/// Maps the error "the leader is too old for operations" to `None`, and passes other results
+/// Maps the error "the leader is too old for this operation" to `None`, and passes other results
 /// through.
 pub(crate) fn if_supported<T>(reply: Result<T, Failure>) -> Result<Option<T>, Failure> {
     match reply {
-        Err(failure) if failure.number(OLD_LEVEL).is_some() => Ok(None),
+        Err(failure) if failure.is_node_too_old() => Ok(None),
         reply => reply.map(Some),
     }
 }

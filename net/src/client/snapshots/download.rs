@@ -80,7 +80,6 @@ impl Download {
     ) -> Result<Option<Download>, Failure> {
         let names = node.map_or_else(|| inner.pool.names(), |node| vec![node.to_owned()]);
         let count = names.len();
-        let is_known = node.is_none_or(|node| inner.pool.address(node).is_some());
 
         let mut asked = JoinSet::new();
         for name in names {
@@ -108,9 +107,8 @@ impl Download {
                     }
                     without_state += 1;
                 }
-                // A saved state is requested as a snapshot with an empty name. Nodes of earlier
-                // versions refuse that name as invalid.
-                Ok(Err(failure)) if failure.code == ErrorCode::Usage && is_known => without_state += 1,
+                // A saved state is requested as a snapshot, so a node without snapshots has none.
+                Ok(Err(failure)) if failure.is_node_too_old() => without_state += 1,
                 Ok(Err(failure)) => {
                     has_machine |= failure.number(STATE_MACHINES).is_some_and(|machines| machines > 0);
                     last_error = Some(failure);

@@ -189,7 +189,7 @@ async fn present_end(client: &Client, source: &DescribeCompacted) -> Result<u64,
 /// Other results pass through.
 fn default_if_unknown<T: Default>(reply: Result<T, RequestError>) -> Result<T, Failure> {
     match reply {
-        Err(error) if error.code() == ErrorCode::Usage => Ok(T::default()),
+        Err(error) if error.failure().is_node_too_old() => Ok(T::default()),
         reply => reply.map_err(RequestError::into_failure),
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use graven_net::server::{Caller, ErrorCode, Failure, Role};
+use graven_net::server::{Caller, Failure, Role};
 use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::{
     archive, audit, keys, operation, receipts, scheduled, stream_retention, tokens, topic_info, topic_work, topics,
@@ -116,8 +116,8 @@ const fn entry<O: Execute>() -> Entry {
 /// Executes the operation in `envelope` on this node, if the caller's role and scope allow it.
 /// Returns the encoded reply.
 pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelope: &[u8]) -> Result<Bytes, Refused> {
-    let (name, body) = operation::open(envelope).ok_or_else(unknown_request)?;
-    let entry = OPERATIONS.iter().find(|entry| entry.name == name).ok_or_else(unknown_request)?;
+    let (name, body) = operation::open(envelope).ok_or_else(Failure::unknown_request)?;
+    let entry = OPERATIONS.iter().find(|entry| entry.name == name).ok_or_else(Failure::unknown_request)?;
     caller.check_role(entry.role)?;
     if !entry.checks_scope {
         caller.check_unrestricted(&format!("run the operation {name}"))?;
@@ -128,8 +128,4 @@ pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelo
         Some(change) => audited(context, caller, change, work).await,
         None => work.await,
     }
-}
-
-pub(super) fn unknown_request() -> Failure {
-    Failure::refused(ErrorCode::Usage, "this node does not know the request; upgrade it first")
 }

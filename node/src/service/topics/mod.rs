@@ -22,7 +22,6 @@ use super::Admitted;
 use super::access::audit::describe_retention;
 use super::access::rights::{check_stream_id, streams_of};
 use super::operations::execute::{Change, Execute, Target};
-use super::operations::unknown_request;
 use super::storage::archive::compacted;
 use super::storage::space::check_compaction_lag;
 use super::streams::feed::{first_offset, follow};
@@ -64,7 +63,7 @@ impl Execute for CreateOnce {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<bool, Refused> {
         let log = &context.log;
         if log.members.borrow().feature_level < STAMP_LEVEL {
-            return Err(unknown_request().into());
+            return Err(Failure::unknown_request().into());
         }
 
         let CreateOnce { topic, is_compacted, nonce } = self;

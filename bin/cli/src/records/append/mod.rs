@@ -269,7 +269,7 @@ impl Append {
         let found = match client.run(&FindPartitions { topic: name.clone(), skip: u32::MAX }).await {
             // The leader runs an older version that cannot describe topics, so ask for the stream's
             // attributes instead.
-            Err(error) if error.code() == ErrorCode::Usage => {
+            Err(error) if error.failure().is_node_too_old() => {
                 client.stream(name).info().await?.map(|info| (info.attributes.content_type, 1))
             }
             Err(error) => return Err(lookup_failure(error.into_failure(), name)),

@@ -6,7 +6,7 @@ use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::partition_name;
 use graven_protocol::work::{CursorName, MoveCursor, MoveCursorOf, dropped_during_read};
 
-use crate::error::{CliResult, ErrorCode};
+use crate::error::CliResult;
 
 #[derive(Debug)]
 pub(crate) struct PinnedCursor {
@@ -36,7 +36,7 @@ impl PinnedCursor {
     async fn run(&self, request: MoveCursor) -> CliResult<u64> {
         let pinned = MoveCursorOf { stream_id: self.stream_id, request };
         match self.client.run(&pinned).await {
-            Err(error) if error.code() == ErrorCode::Usage => {}
+            Err(error) if error.failure().is_node_too_old() => {}
             moved => return Ok(moved?.0),
         }
 

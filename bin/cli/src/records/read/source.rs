@@ -53,7 +53,7 @@ impl<'a> Source<'a> {
             let unknown =
                 |why: &str| Failure::new(ErrorCode::Unavailable, format!("no leader answers, and {node} {why}"));
             let details = match client.run_at(&node, &DescribeLocalStream(name.clone())).await {
-                Err(error) if error.code() == ErrorCode::Usage => {
+                Err(error) if error.failure().is_node_too_old() => {
                     return Err(unknown("is of a version that needs one to find a stream"));
                 }
                 found => found?.ok_or_else(|| unknown(&format!("knows no stream {name:?}")))?,
@@ -189,7 +189,7 @@ impl<'a> Source<'a> {
             None => self.client.run(&check).await,
         };
         match checked {
-            Err(error) if error.code() == ErrorCode::Usage => self.check_id_at_older_node(id, global).await,
+            Err(error) if error.failure().is_node_too_old() => self.check_id_at_older_node(id, global).await,
             checked => Ok(checked?),
         }
     }

@@ -4,7 +4,6 @@
 use graven_net::client::{Client, Consistency, RequestError};
 use graven_net::tls::UnixTime;
 use graven_node::render::topics::{JsonWhole, json_topic_in_log};
-use graven_protocol::ErrorCode;
 use graven_protocol::scheduled::{DescribeScheduled, Scheduled};
 use graven_protocol::topic_info::{
     DescribeGroups, DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo,
@@ -78,7 +77,7 @@ impl TopicDetails {
 /// Unwraps the reply to a request; `None` if the node's version is too old to support the request.
 pub(crate) fn if_known<T>(reply: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
     match reply {
-        Err(error) if error.code() == ErrorCode::Usage => Ok(None),
+        Err(error) if error.failure().is_node_too_old() => Ok(None),
         reply => reply.map(Some),
     }
 }
