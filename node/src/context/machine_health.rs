@@ -41,8 +41,9 @@ impl MachineHealth {
         self.note(Activity::Applying(Instant::now()));
     }
 
-    pub(crate) fn note_snapshot(&self, result: &Result<(), String>) {
-        *lock(&self.snapshot_error) = result.clone().err();
+    /// Records why the last snapshot was not written; `None` if it was.
+    pub(crate) fn note_snapshot(&self, problem: Option<String>) {
+        *lock(&self.snapshot_error) = problem;
     }
 
     /// Like [`MachineHealth::problem`], but includes a problem that leaves the machine working.

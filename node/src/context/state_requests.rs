@@ -105,10 +105,11 @@ impl StateRequests {
         matches!(self.state().phase, Phase::Wanted)
     }
 
-    pub(crate) fn on_written(&self, result: Result<(), String>) {
-        self.state().phase = match result {
-            Ok(()) => Phase::Written,
-            Err(cause) => Phase::Failed { cause, at: Instant::now() },
+    /// Ends the request. `problem` says why the snapshot was not written.
+    pub(crate) fn on_written(&self, problem: Option<String>) {
+        self.state().phase = match problem {
+            None => Phase::Written,
+            Some(cause) => Phase::Failed { cause, at: Instant::now() },
         };
     }
 

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_frame::Frame;
+use graven_frame::{Frame, FrameError};
 use graven_net::client::Record;
-use graven_net::server::{ErrorCode, Feed as _, FeedItem};
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_raft::Index;
 use graven_replica::LogOffset;
 use graven_snapshot::body::{self, BodyReader};
@@ -23,7 +23,8 @@ use super::copies::Copier;
 use super::machine_context::MachineContext;
 use super::program::{block_on, panic_text};
 use super::saving::Saving;
-use super::state_machine::{Command, Offset, Query, StateMachine};
+use super::state_machine::{ApplyError, Command, Offset, Query, StateMachine};
+use super::store::StoreError;
 use super::waiting::Waiting;
 use super::{machine_snapshots, store};
 use crate::context::machine_health::Activity;
@@ -70,12 +71,52 @@ struct MachineThread<'a, M: StateMachine> {
     checks_left: u32,
     saving: &'a mut Saving<M>,
     /// Why the last of this node's own snapshots could not be restored.
-    unreadable: Option<String>,
+    unreadable: Option<NotRestored>,
 }
 
+/// Why the state machine's thread ends.
 enum Stop {
     Node,
-    Failed(String),
+    Failed(MachineError),
+}
+
+impl<E: Into<MachineError>> From<E> for Stop {
+    fn from(cause: E) -> Stop {
+        Stop::Failed(cause.into())
+    }
+}
+
+/// Why the state machine has failed. In the messages, "it" is the state machine.
+#[derive(Debug, thiserror::Error)]
+enum MachineError {
+    #[error(transparent)]
+    Start(std::io::Error),
+    #[error("it panicked: {0}")]
+    Panicked(String),
+    #[error(transparent)]
+    Read(#[from] Failure),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error(transparent)]
+    Apply(#[from] ApplyError),
+    #[error("{records} records were applied, {responses} responses returned")]
+    Responses { records: usize, responses: usize },
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Restore(#[from] NotRestored),
+    #[error("it has restored a snapshot of {offset} records, but `applied` returns {applied:?}")]
+    AppliedNotRestored { offset: LogOffset, applied: Option<u64> },
+    /// The cluster's only machine has lost its state, because its snapshot is unreadable.
+    #[error("{0}; {1}")]
+    LostSnapshot(NotRestored, StoreError),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot restore a snapshot of the state machine: {file}: {cause}")]
+struct NotRestored {
+    file: String,
+    cause: std::io::Error,
 }
 
 /// Where a snapshot file comes from.
@@ -96,10 +137,10 @@ pub(super) fn run<M: StateMachine>(
     let run = std::panic::AssertUnwindSafe(|| {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let built = builder.worker_threads(1).thread_name("graven-apply-io").enable_all().build();
-        let runtime = built.map_err(|cause| Stop::Failed(cause.to_string()))?;
+        let runtime = built.map_err(MachineError::Start)?;
 
         let result = block_on(runtime.handle(), async {
-            let started = Saving::start(context, &machine).map_err(|cause| Stop::Failed(cause.to_string()))?;
+            let started = Saving::start(context, &machine).map_err(MachineError::Start)?;
             MachineThread::new(machine, context, channels, saving.insert(started)).run().await
         });
         // Do not wait for the runtime's threads. One of them may be stuck reading a hung disk, and
@@ -109,9 +150,9 @@ pub(super) fn run<M: StateMachine>(
     });
 
     let result = std::panic::catch_unwind(run)
-        .unwrap_or_else(|panic| Err(Stop::Failed(format!("it panicked: {}", panic_text(&*panic)))));
+        .unwrap_or_else(|panic| Err(MachineError::Panicked(panic_text(&*panic).to_owned()).into()));
     if let Err(Stop::Failed(cause)) = result {
-        context.health.note(Activity::Failed(cause.clone()));
+        context.health.note(Activity::Failed(cause.to_string()));
         let _ = fatal.try_send(Fatal::Machine(format!("the state machine failed: {cause}")));
         let _ = context.log.inputs.blocking_send(Input::Stop);
     } else {
@@ -149,7 +190,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
 
         loop {
             self.context.health.note_progress();
-            self.saving.maybe_save(&mut self.machine, self.next).map_err(Stop::Failed)?;
+            self.saving.maybe_save(&mut self.machine, self.next)?;
             tokio::select! {
                 command = self.channels.commands.recv() => self.on_command(command.ok_or(Stop::Node)?),
                 item = self.feed.next(APPLY_BYTES) => self.on_item(item).await?,
@@ -168,7 +209,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     async fn check_store(&mut self) -> Result<(), Stop> {
         self.context.health.note(Activity::Restoring("waits for the recovery of the log".to_owned()));
         self.context.log.view.clone().wait_for(|view| !view.recovering).await.map_err(|_| Stop::Node)?;
-        store::check(&self.machine, &self.context.local, &self.context.storage.reader).map_err(Stop::Failed)
+        Ok(store::check(&self.machine, &self.context.local, &self.context.storage.reader)?)
     }
 
     fn on_command(&mut self, command: Command<M>) {
@@ -182,7 +223,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     async fn on_item(&mut self, item: FeedItem) -> Result<(), Stop> {
         match item {
             FeedItem::Frames(frames) => {
-                frames.iter().try_for_each(|frame| self.apply(frame)).map_err(Stop::Failed)?;
+                frames.iter().try_for_each(|frame| self.apply(frame))?;
                 self.answer_queries();
             }
             FeedItem::CaughtUp { .. } | FeedItem::Progress { .. } => {}
@@ -198,16 +239,16 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                 tokio::time::sleep(RETRY).await;
                 self.feed = NodeFeed::of_machine(&self.context.log, &self.context.storage, self.next);
             }
-            FeedItem::End(failure) => return Err(Stop::Failed(failure.message)),
+            FeedItem::End(failure) => return Err(failure.into()),
         }
         Ok(())
     }
 
-    fn apply(&mut self, frame: &Frame) -> Result<(), String> {
+    fn apply(&mut self, frame: &Frame) -> Result<(), MachineError> {
         let timestamp = frame.header().timestamp_ms;
         let mut batch = Vec::with_capacity(frame.header().count as usize);
         for record in frame.records() {
-            let (offset, record) = record.map_err(|cause| cause.to_string())?;
+            let (offset, record) = record?;
             if LogOffset(offset) >= self.next {
                 let meta = self.copier.copy(&record.borrowed_meta());
                 let payload = self.copier.copy(&record.borrowed_payload());
@@ -215,9 +256,9 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             }
         }
 
-        self.machine.apply(&batch, &mut self.out).map_err(|cause| cause.0)?;
+        self.machine.apply(&batch, &mut self.out)?;
         if self.out.len() != batch.len() {
-            return Err(format!("{} records were applied, {} responses returned", batch.len(), self.out.len()));
+            return Err(MachineError::Responses { records: batch.len(), responses: self.out.len() });
         }
 
         if self.checks_left > 0 {
@@ -288,7 +329,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         let verified = body::verify(disk, file).map(drop).map_err(std::io::Error::from);
         let cause = match verified.and_then(|()| self.read_machine(disk, file)) {
             Ok(timestamp_ms) => return self.skip_to(offset, timestamp_ms).map(|()| true),
-            Err(cause) => format!("cannot restore a snapshot of the state machine: {file}: {cause}"),
+            Err(cause) => NotRestored { file: file.to_owned(), cause },
         };
 
         match body::verify(disk, file) {
@@ -298,9 +339,9 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             },
             // The snapshot file is intact, so the failure lies in the machine's store. Restoring
             // another snapshot would not help.
-            Ok(_) if self.saving.has_store() => return Err(Stop::Failed(cause)),
+            Ok(_) if self.saving.has_store() => return Err(cause.into()),
             // The program cannot read what the other nodes write, and would get the same again.
-            Ok(_) if origin == Origin::Fetched => return Err(Stop::Failed(cause)),
+            Ok(_) if origin == Origin::Fetched => return Err(cause.into()),
             _ => warn!("{cause}"),
         }
         self.unreadable = Some(cause);
@@ -324,8 +365,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     fn skip_to(&mut self, offset: LogOffset, timestamp_ms: u64) -> Result<(), Stop> {
         let applied = self.machine.applied();
         if self.saving.has_store() && applied != Some(offset.0) {
-            let cause = format!("it has restored a snapshot of {offset} records, but `applied` returns {applied:?}");
-            return Err(Stop::Failed(cause));
+            return Err(MachineError::AppliedNotRestored { offset, applied }.into());
         }
 
         self.next = offset;
@@ -365,8 +405,11 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             }
 
             if context.is_alone() {
-                let cause = self.unreadable.take().map_or_else(String::new, |cause| format!("{cause}; "));
-                return Err(Stop::Failed(cause + &store::lost_state(&self.machine, first)));
+                let lost = store::lost_state(&self.machine, first);
+                return Err(match self.unreadable.take() {
+                    Some(cause) => MachineError::LostSnapshot(cause, lost).into(),
+                    None => lost.into(),
+                });
             }
 
             // A machine with a store asks only the leader at first, because every node that is

@@ -19,6 +19,7 @@ use tracing::{info, warn};
 use super::machine_context::MachineContext;
 use super::program::panic_text;
 use super::state_machine::WriteSnapshot;
+use super::store::StoreError;
 use crate::addresses::peers_file;
 use crate::context::Storage;
 use crate::context::snapshot_readers::SnapshotReaders;
@@ -42,9 +43,25 @@ pub(super) struct Saver<S> {
     /// The queue to the snapshot thread. It holds at most one `Save`, plus one `Tidy` for each
     /// restored snapshot.
     tasks: Option<Sender<Task<S>>>,
-    results: mpsc::Receiver<Result<(), String>>,
+    results: mpsc::Receiver<Result<(), SaveError>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
+}
+
+/// Why a snapshot of the state machine was not written.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SaveError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    File(#[from] BodyError),
+    /// [`WriteSnapshot::write`] has failed.
+    #[error(transparent)]
+    Write(#[from] std::io::Error),
+    #[error("`WriteSnapshot::write` has panicked: {0}")]
+    WritePanicked(String),
+    #[error("the thread that writes snapshots has panicked")]
+    ThreadPanicked,
 }
 
 enum Task<S> {
@@ -89,8 +106,8 @@ impl<S: WriteSnapshot> Saver<S> {
     }
 
     /// Waits for the result of [`Saver::save`]. Cancel-safe.
-    pub(super) async fn written(&mut self) -> Result<(), String> {
-        self.results.recv().await.unwrap_or_else(|| Err("the thread that writes snapshots has panicked".to_owned()))
+    pub(super) async fn written(&mut self) -> Result<(), SaveError> {
+        self.results.recv().await.unwrap_or(Err(SaveError::ThreadPanicked))
     }
 }
 
@@ -108,7 +125,7 @@ impl<S> Drop for Saver<S> {
 fn run_tasks<S: WriteSnapshot>(
     context: &MachineContext,
     queue: &Receiver<Task<S>>,
-    done: &mpsc::Sender<Result<(), String>>,
+    done: &mpsc::Sender<Result<(), SaveError>>,
     stop: &AtomicBool,
 ) {
     let disk = RealDisk::open(&context.local.config.data_dir);
@@ -131,12 +148,11 @@ fn save_and_log<S: WriteSnapshot>(
     disk: &RealDisk,
     save: Save<S>,
     stop: &AtomicBool,
-) -> Result<(), String> {
+) -> Result<(), SaveError> {
     let offset = save.offset;
     // This thread must survive a panic of the program's code, or no later snapshot is written.
     let written = catch_unwind(AssertUnwindSafe(|| write(context, disk, save, stop)));
-    let written = written.map_err(|panic| format!("`WriteSnapshot::write` has panicked: {}", panic_text(&*panic)))?;
-    let bytes = written.map_err(|cause| cause.to_string())?;
+    let bytes = written.map_err(|panic| SaveError::WritePanicked(panic_text(&*panic).to_owned()))??;
     info!(offset = offset.0, bytes, "wrote a snapshot of the state machine");
 
     if context.state_requests.synced().is_some() {
@@ -154,7 +170,7 @@ fn write<S: WriteSnapshot>(
     disk: &RealDisk,
     save: Save<S>,
     stop: &AtomicBool,
-) -> Result<u64, Box<dyn std::error::Error>> {
+) -> Result<u64, SaveError> {
     let header = Header {
         cluster: context.local.identity.cluster,
         id: rand::random::<u64>().max(1),

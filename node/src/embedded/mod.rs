@@ -81,7 +81,7 @@ impl<M: StateMachine> Machine<M> {
             let dir = || context.local.config.data_dir.clone();
             let checked = store::check(&machine, &context.local, &context.storage.reader);
             let checked = checked.and_then(|()| store::check_whole(&machine, &for_thread));
-            checked.map_err(|why| StartError::Store { dir: dir(), why })?;
+            checked.map_err(|cause| StartError::Store { dir: dir(), why: cause.to_string() })?;
         }
 
         let first = LogOffset(machine.applied().unwrap_or(0));

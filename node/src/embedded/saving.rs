@@ -16,9 +16,9 @@ use tokio::time::{Interval, MissedTickBehavior};
 use tracing::warn;
 
 use super::machine_context::MachineContext;
-use super::machine_snapshots::Saver;
+use super::machine_snapshots::{SaveError, Saver};
 use super::state_machine::{Saved, StateMachine};
-use super::store::{Mark, check_synced, has_store, warn_of_lag};
+use super::store::{Mark, StoreError, check_synced, has_store, warn_of_lag};
 use crate::config::SnapshotSection;
 use crate::disk::machine_files::{self, LogSpan};
 use crate::requests::input::Input;
@@ -188,10 +188,10 @@ impl<M: StateMachine> Saving<M> {
         self.has_news = true;
     }
 
-    fn on_written(&mut self, result: Result<(), String>) {
+    fn on_written(&mut self, result: Result<(), SaveError>) {
         let Some(Writing { offset, requests }) = self.writing.take() else { return };
         self.list_files();
-        self.report_snapshot(result.clone());
+        self.report_snapshot(result.as_ref().err());
 
         let result = result.map(|()| offset).map_err(|cause| {
             let message = format!("cannot write a snapshot of the state machine: {cause}");
@@ -203,9 +203,11 @@ impl<M: StateMachine> Saving<M> {
         }
     }
 
-    fn report_snapshot(&self, result: Result<(), String>) {
-        self.context.health.note_snapshot(&result);
-        self.context.state_requests.on_written(result);
+    /// Publishes the end of a snapshot for `status`, and for the peers and backups that wait.
+    fn report_snapshot(&self, error: Option<&SaveError>) {
+        let problem = error.map(SaveError::to_string);
+        self.context.health.note_snapshot(problem.clone());
+        self.context.state_requests.on_written(problem);
     }
 
     /// Lists the snapshots on disk again, after a change.
@@ -220,7 +222,7 @@ impl<M: StateMachine> Saving<M> {
     ///
     /// # Errors
     /// The store cannot be synced.
-    pub(super) fn maybe_save(&mut self, machine: &mut M, next: LogOffset) -> Result<(), String> {
+    pub(super) fn maybe_save(&mut self, machine: &mut M, next: LogOffset) -> Result<(), StoreError> {
         let is_wanted = self.has_store() && self.writing.is_none() && self.context.state_requests.is_wanted();
         self.maybe_sync(machine, next, is_wanted || !self.requests.is_empty())?;
 
@@ -234,7 +236,7 @@ impl<M: StateMachine> Saving<M> {
         // No node could restore such a snapshot, so a backup must not get it.
         if is_wanted && let Err(cause) = check_synced(machine, next) {
             warn!("cannot write a snapshot of the state machine: {cause}");
-            self.report_snapshot(Err(cause));
+            self.report_snapshot(Some(&cause.into()));
             return Ok(());
         }
 
@@ -257,7 +259,7 @@ impl<M: StateMachine> Saving<M> {
     }
 
     /// Syncs the machine's store, if it has one and a sync is due or urgent.
-    fn maybe_sync(&mut self, machine: &mut M, next: LogOffset, is_urgent: bool) -> Result<(), String> {
+    fn maybe_sync(&mut self, machine: &mut M, next: LogOffset, is_urgent: bool) -> Result<(), StoreError> {
         let Some(store) = self.store.as_mut().filter(|store| store.is_due || is_urgent) else { return Ok(()) };
         store.is_due = false;
         if store.synced == next {
@@ -267,7 +269,7 @@ impl<M: StateMachine> Saving<M> {
         // be replaced from a snapshot, so it needs no sync.
         let Some(mark) = Mark::at(&self.context.local, &self.context.storage.reader, next) else { return Ok(()) };
 
-        machine.sync(&mark.encode()).map_err(|cause| format!("it cannot sync its store: {cause}"))?;
+        machine.sync(&mark.encode()).map_err(StoreError::Sync)?;
         let resumes_at = machine.applied().map_or(next, LogOffset).min(next);
         if resumes_at < next && !store.has_warned_of_lag {
             store.has_warned_of_lag = true;

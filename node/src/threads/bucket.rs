@@ -104,6 +104,17 @@ pub(crate) fn maybe_start(
     spawn("graven-bucket", work).map(Some)
 }
 
+/// Why a stopping node has not uploaded its last entries.
+#[derive(Debug, thiserror::Error)]
+enum NotUploaded {
+    #[error("this node knows no recovery point")]
+    NoRecoveryPoint,
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error("their upload takes longer than {} s", LAST_UPLOAD_MAX.as_secs())]
+    Timeout,
+}
+
 /// Publishes why this thread uploads nothing.
 fn report_stop(context: &BucketContext, problem: String) {
     let progress = Progress { log_problem: Some(BucketError::Unavailable(problem)), ..Progress::default() };
@@ -248,7 +259,7 @@ impl BucketThread<'_> {
 
     /// Uploads the committed entries that are not known to be in the bucket. Every node does so
     /// when it stops, because the last node of a cluster has no majority, and so no leader.
-    async fn upload_rest(&self) -> Result<(), String> {
+    async fn upload_rest(&self) -> Result<(), NotUploaded> {
         let extent = self.context.uploads.extent();
         let uploaded = extent.map_or(Index::ZERO, |extent| extent.uploaded);
         let committed = Index(self.context.log.view.borrow().readable_index);
@@ -259,14 +270,11 @@ impl BucketThread<'_> {
         // reaches. A leader reports one only after verifying that the bucket's folder belongs to
         // this cluster, and this node has no other proof of that.
         if extent.is_none_or(|extent| extent.recovery_point_ms.is_none()) {
-            return Err("this node knows no recovery point".to_owned());
+            return Err(NotUploaded::NoRecoveryPoint);
         }
 
         let upload = self.uploader.upload_rest(&self.bucket, self.context.local.identity.cluster, uploaded, committed);
-        match timeout(LAST_UPLOAD_MAX, upload).await {
-            Ok(done) => done.map_err(|cause| cause.to_string()),
-            Err(_) => Err(format!("their upload takes longer than {} s", LAST_UPLOAD_MAX.as_secs())),
-        }
+        Ok(timeout(LAST_UPLOAD_MAX, upload).await.map_err(|_| NotUploaded::Timeout)??)
     }
 
     async fn run_repairs(&self) -> Option<()> {

@@ -15,7 +15,7 @@ use graven_wal::{Disk, RealDisk};
 use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
-use super::fetch_snapshot::SnapshotFetcher;
+use super::fetch_snapshot::{FetchError, SnapshotFetcher};
 use crate::addresses::peers_file;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk::machine_files;
@@ -36,7 +36,7 @@ pub(crate) enum SnapshotFileTask {
 
 /// A snapshot download in progress. Resolves when the file is durable on this node, or with an
 /// error.
-type Fetching<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+type Fetching<'a> = Pin<Box<dyn Future<Output = Result<(), NotFetched>> + Send + 'a>>;
 
 /// The removal of a snapshot file, in progress. It runs concurrently with a download, because
 /// removing a large file is slow.
@@ -66,7 +66,7 @@ async fn keep(
 
     loop {
         let wanted = fetching.as_ref().map(|(id, _)| *id);
-        let (id, failed) = tokio::select! {
+        let (id, ended) = tokio::select! {
             task = tasks.recv(), if removing.is_none() => match task {
                 Some(SnapshotFileTask::Fetch { name, snapshot }) => {
                     // The replica requests only one snapshot download at a time, so a new download
@@ -84,22 +84,21 @@ async fn keep(
                 removing = None;
                 continue;
             }
-            (id, ended) = under_way(&mut fetching) => (id, ended.err()),
-            // The snapshot was deleted during its download, so abort the download as failed. The
-            // error text is empty because failures of deleted snapshots are not logged.
-            id = unwanted(&mut names, wanted) => (id, Some(String::new())),
+            (id, ended) = under_way(&mut fetching) => (id, Some(ended)),
+            // The snapshot was deleted during its download, so abort the download without a result.
+            id = unwanted(&mut names, wanted) => (id, None),
         };
         fetching = None;
 
         let has_warned = last_warning.is_some_and(|(of, at)| of == id && at.elapsed() < WARN_EVERY);
-        let fetched = failed.is_none();
+        let fetched = matches!(ended, Some(Ok(())));
         let is_named = is_named(&names.borrow(), id);
         if !fetched && !is_named {
             // The snapshot is no longer wanted, so remove any data that was already downloaded.
             remove_files(&log.local, &storage, id).await;
         }
-        if let Some(message) = failed.filter(|_| is_named && !has_warned) {
-            warn!("{message}");
+        if let Some(Err(error)) = ended.filter(|_| is_named && !has_warned) {
+            warn!("{error}");
             last_warning = Some((id, Instant::now()));
         }
 
@@ -109,8 +108,16 @@ async fn keep(
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the snapshot {name} of offset {offset} was not fetched: {cause}")]
+struct NotFetched {
+    name: String,
+    offset: u64,
+    cause: FetchError,
+}
+
 /// Waits for the result of the current snapshot download. Never resolves if no download is running.
-async fn under_way(fetching: &mut Option<(u64, Fetching<'_>)>) -> (u64, Result<(), String>) {
+async fn under_way(fetching: &mut Option<(u64, Fetching<'_>)>) -> (u64, Result<(), NotFetched>) {
     match fetching {
         Some((id, fetch)) => (*id, fetch.await),
         None => std::future::pending().await,
@@ -129,7 +136,7 @@ fn is_named(names: &SnapshotCatalogue, id: u64) -> bool {
     names.ids().contains(&id)
 }
 
-async fn fetch(log: &ReplicatedLog, storage: &Storage, name: String, snapshot: SnapshotMeta) -> Result<(), String> {
+async fn fetch(log: &ReplicatedLog, storage: &Storage, name: String, snapshot: SnapshotMeta) -> Result<(), NotFetched> {
     let members = log.members.clone();
     let me = log.local.identity.node;
     let peers = move || peers_file::others(&members.borrow(), me);
@@ -143,7 +150,7 @@ async fn fetch(log: &ReplicatedLog, storage: &Storage, name: String, snapshot: S
             info!(name, offset = snapshot.offset, bytes = found.bytes, "fetched a snapshot");
             Ok(())
         }
-        Err(cause) => Err(format!("the snapshot {name} of offset {} was not fetched: {cause}", snapshot.offset)),
+        Err(cause) => Err(NotFetched { name, offset: snapshot.offset, cause }),
     }
 }
 
