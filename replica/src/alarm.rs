@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use graven_raft::NodeId;
+use graven_frame::FrameError;
+use graven_raft::{Index, NodeId};
 
 /// A condition that needs an operator's attention. In the variants, `index` is the index of the log
 /// entry concerned.
@@ -60,6 +61,20 @@ pub enum Alarm {
     DiskSlow { for_ms: u64 },
     /// A write has been in flight for so long that the process must exit.
     DiskStalled,
+}
+
+/// The alarm for a log entry that has passed validation, but cannot be applied to the sessions, the
+/// tables or the members. It is no variant of [`Alarm`], because programs may match that released
+/// enum exhaustively.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "entry {index} was accepted, but cannot be applied: {cause}. This node's tables may now differ from its log; keep \
+     its data directory, and report this bug"
+)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct NotApplied {
+    pub index: Index,
+    pub cause: FrameError,
 }
 
 /// The result of asking the other voters which log is right, after this node's log was found to

@@ -5,14 +5,14 @@
 
 use std::collections::VecDeque;
 
-use graven_frame::Kind;
+use graven_frame::{FrameError, Kind};
 use graven_raft::{ClusterSpace, Core, Index, Membership, NodeId, ProposeError, Role};
 
 use crate::append::pending_replies::{PendingReplies, Ready};
 use crate::background::Background;
 use crate::config::ReplicaConfig;
 use crate::disk::queue::{DiskQueue, OnCompletion};
-use crate::effect::{Alarm, Answer, DiskJob, Effect, FileOp, Now, Rejection, RequestId};
+use crate::effect::{Alarm, Answer, DiskJob, Effect, FileOp, NotApplied, Now, Rejection, RequestId};
 use crate::histories::ColdCopy;
 use crate::log_view::LogView;
 use crate::membership::history::MemberHistory;
@@ -118,6 +118,12 @@ impl Context {
 
     pub(crate) fn alarm(&mut self, alarm: Alarm) {
         self.effects.push_back(Effect::Alarm(alarm));
+    }
+
+    /// Raises the alarm for an entry that has passed validation, but cannot be applied.
+    #[cold]
+    pub(crate) fn not_applied(&mut self, index: Index, cause: FrameError) {
+        self.effects.push_back(Effect::NotApplied(NotApplied { index, cause }));
     }
 
     pub(crate) fn not_leader(&self) -> Rejection {

@@ -12,7 +12,7 @@ use graven_raft::{AppendHead, HardState, Index, LogId, Message, NodeId, Role, Te
 use graven_snapshot::Checkpoint;
 
 use self::values::{SnapshotMeta, StreamRefusal};
-pub use crate::alarm::{Alarm, Standing};
+pub use crate::alarm::{Alarm, NotApplied, Standing};
 use crate::append::placed::Placed;
 use crate::membership::change::ChangeRefused;
 use crate::offsets::LogOffset;
@@ -71,6 +71,8 @@ pub enum Effect {
     },
     /// Report a condition that needs an operator's attention.
     Alarm(Alarm),
+    /// Report an entry that could not be applied, like an [`Effect::Alarm`].
+    NotApplied(NotApplied),
     /// This node had lost the end of its log, and has now regained every entry that it may have
     /// acknowledged. The node votes again from now on, even after a restart.
     Recovered,

@@ -62,7 +62,7 @@ pub use disk::checkpoint::StateError;
 pub use disk::checkpoint::state_again;
 pub use disk::restored::{DurableCheckpoint, LostEnd, Restored, StatesKept};
 pub use effect::{
-    Alarm, Answer, Compare, DiskJob, Effect, Fetch, FileOp, Load, Now, Rejection, RequestId, Standing, View,
+    Alarm, Answer, Compare, DiskJob, Effect, Fetch, FileOp, Load, NotApplied, Now, Rejection, RequestId, Standing, View,
 };
 pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 pub use offsets::{LogOffset, LogPosition, StreamOffset};

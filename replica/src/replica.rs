@@ -7,6 +7,8 @@
 //! that `cargo doc` makes for [`Replica`] has the whole interface.
 
 mod startup;
+#[cfg(test)]
+mod tests;
 
 use std::collections::VecDeque;
 
@@ -481,16 +483,16 @@ impl Replica {
         if let Some(range) = &write.entries {
             for index in (range.start().0..=range.end().0).map(Index) {
                 let (frame, is_unapplied) = self.frame_for(index, write.term, now);
-                if is_unapplied {
-                    // The error is ignored: the frame was validated on receipt. A frame that fails
-                    // to decode nevertheless comes from a faulty peer, and changes no session.
-                    let _ = apply_to_sessions(&mut self.sessions, &frame);
+                if is_unapplied && let Err(cause) = apply_to_sessions(&mut self.sessions, &frame) {
+                    self.ctx.not_applied(index, cause);
                 }
-                // The error is ignored: received frames were validated before the Raft core
-                // accepted them.
-                let _ = self.tables.note(&frame);
-                if let Ok(Some(members)) = members_of(&frame) {
-                    self.ctx.members.push(index, members);
+                if let Err(cause) = self.tables.note(&frame) {
+                    self.ctx.not_applied(index, cause);
+                }
+                match members_of(&frame) {
+                    Ok(Some(members)) => self.ctx.members.push(index, members),
+                    Ok(None) => {}
+                    Err(cause) => self.ctx.not_applied(index, cause),
                 }
 
                 self.ctx.space.note_entry(index, frame.encoded_len(), &self.tables);

@@ -475,6 +475,9 @@ impl Cluster {
                 }
                 Effect::Alarm(Alarm::DiskStalled) => dead = true,
                 Effect::Alarm(alarm) => self.on_alarm(node, &alarm)?,
+                Effect::NotApplied(alarm) => {
+                    return Err(Violation { property: "alarm", detail: format!("node {node} raised {alarm:?}") });
+                }
             }
         }
         while let Some(job) = self.node_mut(node).process.as_mut().and_then(|process| process.replica.poll_job()) {

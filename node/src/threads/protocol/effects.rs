@@ -98,6 +98,7 @@ impl Protocol {
             Effect::Answer { request, answer } => self.answer(request, answer),
             Effect::Role { role, term, leader } => self.on_role(role, term.0, leader),
             Effect::Alarm(alarm) => self.on_alarm(alarm),
+            Effect::NotApplied(alarm) => error!("{alarm}"),
         }
     }
 
