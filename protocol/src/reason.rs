@@ -1,5 +1,6 @@
-//! [`Reason`]: why a write was refused, decoded from a [`Failure`].
+//! [`Reason`]: why a write was refused.
 //!
+//! A leader knows the reason. A node that has forwarded the write decodes it from a [`Failure`].
 //! The answer to an append has room for only three numeric details. Their meaning therefore depends
 //! on the error code, and on the kind of producer that sent the request. This module is the only
 //! place that interprets them.

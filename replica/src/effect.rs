@@ -11,7 +11,7 @@ use graven_protocol::{ErrorCode, Failure};
 use graven_raft::{AppendHead, HardState, Index, LogId, Message, NodeId, Role, Term, Tick};
 use graven_snapshot::Checkpoint;
 
-use self::values::{SnapshotMeta, StreamRefusal};
+use self::values::{BatchRefusal, SnapshotMeta, StreamRefusal, TransactionRefusal};
 pub use crate::alarm::{Alarm, NotApplied, Standing};
 use crate::append::placed::Placed;
 use crate::membership::change::ChangeRefused;
@@ -277,7 +277,8 @@ impl Eq for Typed {}
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Rejection {
-    /// An error that is passed to the client unchanged; see [`Rejection::refused`].
+    /// An error that is passed to the client unchanged; see [`Rejection::refused`]. A cause that a
+    /// port must act on needs a variant instead.
     Failed(Box<Failure>),
     /// Refused: only the leader handles this request. The client should retry at `leader`.
     NotLeader {
@@ -360,12 +361,21 @@ pub enum Rejection {
     /// Refused: the stream's state does not allow the request, for example because the stream is
     /// closed.
     Stream(StreamRefusal),
+    /// Refused: the batch of a Kafka producer is not the producer's next one.
+    Batch(BatchRefusal),
+    /// Refused: the state of a Kafka transaction does not allow the request.
+    Transaction(TransactionRefusal),
+    /// Refused: a replicated table has reached its `limit`. The `message` names the table and the
+    /// remedy.
+    TableFull { limit: u64, message: String },
     /// Refused: the idempotency key was used for different records.
     KeyReused,
     /// Unknown: records with the same idempotency key are in the log but not committed yet.
     KeyUndecided,
     /// Refused: the limit of remembered idempotency keys is reached; retry later.
     TooManyKeys,
+    /// Refused: the client has used up its `share` of the idempotency keys; retry later.
+    KeyShareUsed { share: u64 },
     /// Unknown: the session, or its stored result for this append, was evicted. So the leader
     /// cannot tell whether an earlier attempt was written.
     SessionExpired,

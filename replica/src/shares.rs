@@ -116,6 +116,16 @@ impl Capacity {
         used > self.limit / 4 * 3
     }
 
+    /// The quota of one client.
+    pub(crate) fn share(self) -> usize {
+        self.limit / 16
+    }
+
+    /// Whether a client may use `own` while all clients together use `used`.
+    pub(crate) fn allows(self, used: usize, own: usize) -> bool {
+        !self.is_scarce(used) || own <= self.share()
+    }
+
     /// Checks a change against the quota of the client `name`. `used` is the total usage after the
     /// change, and `own` is that client's part of the total.
     ///
@@ -123,11 +133,12 @@ impl Capacity {
     /// The client would exceed its quota. The error has the code `conflict`, and the details
     /// `share` and `caller`.
     pub fn check(self, name: &str, used: usize, own: usize) -> Result<(), Failure> {
-        let Capacity { limit, of } = self;
-        let share = limit / 16;
-        if !self.is_scarce(used) || own <= share {
+        if self.allows(used, own) {
             return Ok(());
         }
+
+        let Capacity { limit, of } = self;
+        let share = self.share();
         let message = format!(
             "{name} has used up its share of {share} {of}, which applies while three quarters of the {limit} are in \
              use; delete what it does not need"

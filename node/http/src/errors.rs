@@ -106,14 +106,6 @@ impl HttpError {
         self
     }
 
-    /// Converts the error to the `Failure` that it wraps.
-    ///
-    /// # Errors
-    /// Returns the error itself if it has headers, which a [`Failure`] cannot carry.
-    pub(crate) fn into_failure(self) -> Result<Failure, HttpError> {
-        if self.headers.is_empty() { Ok(self.failure) } else { Err(self) }
-    }
-
     /// Marks this error as having occurred after part of the request succeeded. `stored` describes
     /// the part that was acknowledged.
     pub(crate) fn after(mut self, stored: &str) -> HttpError {

@@ -4,7 +4,8 @@
 //! up.
 
 use graven_net::server::{ErrorCode, Failure, Outcome};
-use graven_protocol::reason::{Numbering, Reason};
+use graven_node::handle::WriteError;
+use graven_protocol::reason::Reason;
 use graven_replica::features::staged::Refusal;
 
 use super::wire::Writer;
@@ -112,19 +113,17 @@ impl Error {
         code.because(failure.message)
     }
 
-    /// Maps a failed append to a Kafka error. `replica/src/features/producers.rs` lists the
-    /// reasons for which a batch is refused.
-    pub(crate) fn of_append(failure: Failure) -> Error {
+    /// Maps a failed append to a Kafka error.
+    pub(crate) fn of_append(error: impl Into<WriteError>) -> Error {
+        let WriteError { failure, reason, transaction } = error.into();
         if failure.outcome == Outcome::Unknown {
             return Code::RequestTimedOut.because(failure.message);
         }
-        if failure.code != ErrorCode::Fenced
-            && let Some(code) = Code::of_refusal(&failure)
-        {
-            return code.because(failure.message);
+        if let Some(refusal) = transaction.filter(|refusal| *refusal != Refusal::Fenced) {
+            return Code::of_refusal(refusal).because(failure.message);
         }
 
-        let code = match failure.reason(Numbering::Kafka) {
+        let code = match reason {
             Reason::Fenced { .. } => Code::InvalidProducerEpoch,
             Reason::Gap { .. } => Code::OutOfOrderSequenceNumber,
             Reason::StoredBatch | Reason::Duplicate { .. } => Code::DuplicateSequenceNumber,
@@ -157,25 +156,29 @@ impl Error {
 
 impl Code {
     /// The error code for a request that is invalid in the current state of its transactional id.
-    pub(crate) fn of_refusal(failure: &Failure) -> Option<Code> {
-        Some(match Refusal::of(failure)? {
+    pub(crate) fn of_refusal(refusal: Refusal) -> Code {
+        match refusal {
             Refusal::Fenced => Code::ProducerFenced,
             Refusal::UnknownProducer => Code::InvalidProducerIdMapping,
             Refusal::WrongState => Code::InvalidTxnState,
             Refusal::Busy => Code::ConcurrentTransactions,
             Refusal::Foreign => Code::TransactionalIdAuthorizationFailed,
             Refusal::Rebalanced => Code::CoordinatorLoadInProgress,
-        })
+        }
     }
 
     /// The error code for a failed transaction request. Clients retry `COORDINATOR_NOT_AVAILABLE`
     /// and `NOT_COORDINATOR`.
-    pub(crate) fn of_transaction(failure: &Failure) -> Code {
-        Code::of_refusal(failure).unwrap_or(match failure.code {
+    pub(crate) fn of_transaction(error: &WriteError) -> Code {
+        if let Some(refusal) = error.transaction {
+            return Code::of_refusal(refusal);
+        }
+
+        match error.failure.code {
             ErrorCode::Forbidden => Code::TransactionalIdAuthorizationFailed,
             ErrorCode::DiskFull | ErrorCode::Conflict => Code::CoordinatorNotAvailable,
             _ => Code::NotCoordinator,
-        })
+        }
     }
 
     /// The error code for a failed offset commit. If a topic was dropped after its lookup, the

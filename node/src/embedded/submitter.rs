@@ -18,6 +18,7 @@ use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::lock::lock;
 use graven_net::server::{ErrorCode, Failure, Outcome};
 use graven_net::task;
+use graven_protocol::reason::Reason;
 use graven_replica::LogOffset;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 use super::batches::{Batches, ProposalBatch, ProposalLimits, RecordParts, Reply};
 use super::state_machine::NodeError;
 use super::waiting::{AppendId, Waiting};
+use crate::requests::write_error::WriteError;
 use crate::service::LeaderLink;
 
 /// Maximum span of sequence numbers from the oldest to the newest unanswered append. The leader
@@ -135,7 +137,7 @@ impl<R> Sender<R> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.link.open_session().await {
-                Err(failure) if is_temporary(&failure) && Instant::now() < deadline => self.link.pause().await,
+                Err(failure) if lacks_leader(&failure) && Instant::now() < deadline => self.link.pause().await,
                 opened => return opened,
             }
         }
@@ -150,7 +152,7 @@ impl<R> Sender<R> {
 }
 
 /// The sequence number of an append, and the offset of its first record.
-type AppendResult = (u64, Result<LogOffset, Failure>);
+type AppendResult = (u64, Result<LogOffset, WriteError>);
 
 struct Session<'a, R> {
     sender: &'a Sender<R>,
@@ -160,9 +162,9 @@ struct Session<'a, R> {
     unconfirmed: BTreeMap<u64, Unconfirmed>,
     in_flight: FuturesUnordered<BoxFuture<'static, AppendResult>>,
     /// The most significant failure since the appends were last sent. A permanent failure outranks
-    /// a temporary one. A conflict ranks lowest, because it only means that an earlier append has
-    /// not reached the leader.
-    failure: Option<Failure>,
+    /// a temporary one. A gap ranks lowest, because it only means that an earlier append has not
+    /// reached the leader.
+    failure: Option<WriteError>,
     /// The start of the timeout: when an append was last confirmed, or sent while no other append
     /// was unconfirmed.
     progress_at: Instant,
@@ -206,7 +208,7 @@ impl<'a, R> Session<'a, R> {
                 () = self.sender.queue.filled(), if room > 0 => self.send_queued(room).await,
                 () = &mut timer, if !self.unconfirmed.is_empty() => {
                     if self.progress_at.elapsed() >= TIMEOUT {
-                        break timed_out();
+                        break timed_out().into();
                     }
                     timer.as_mut().reset(self.progress_at + TIMEOUT);
                 }
@@ -255,42 +257,51 @@ impl<'a, R> Session<'a, R> {
     }
 
     fn on_answer(&mut self, (sequence, result): AppendResult) {
-        let failure = match result {
+        let error = match result {
             Ok(first) => {
                 self.unconfirmed.remove(&sequence);
                 self.progress_at = Instant::now();
                 return self.sender.waiting.on_committed(AppendId { session: self.id, sequence }, first);
             }
-            Err(failure) => failure,
+            Err(error) => error,
         };
 
-        if let Some(append) = self.unconfirmed.get_mut(&sequence).filter(|_| failure.outcome == Outcome::Refused) {
+        if let Some(append) = self.unconfirmed.get_mut(&sequence).filter(|_| error.failure.outcome == Outcome::Refused)
+        {
             append.open_attempts -= 1;
         }
-        let rank = |failure: &Failure| (!is_temporary(failure), failure.code != ErrorCode::Conflict);
-        if self.failure.as_ref().is_none_or(|earlier| rank(&failure) > rank(earlier)) {
-            self.failure = Some(failure);
+        let rank = |error: &WriteError| (!is_temporary(error), !is_gap(error));
+        if self.failure.as_ref().is_none_or(|earlier| rank(&error) > rank(earlier)) {
+            self.failure = Some(error);
         }
     }
 
-    /// Ends the session, and fails its unconfirmed appends. If `failure` is temporary, no leader
+    /// Ends the session, and fails its unconfirmed appends. If `cause` is temporary, no leader
     /// was reached in time, and the batches that are still queued fail too.
-    fn end(self, failure: Failure) {
+    fn end(self, cause: WriteError) {
         for (sequence, append) in self.unconfirmed {
             let outcome = if append.open_attempts > 0 { Outcome::Unknown } else { Outcome::Refused };
-            let error = Failure { outcome, ..failure.clone() }.into();
+            let error = Failure { outcome, ..cause.failure.clone() }.into();
             self.sender.waiting.fail(AppendId { session: self.id, sequence }, &error);
         }
-        if is_temporary(&failure) {
-            self.sender.refuse_queued(failure);
+        if is_temporary(&cause) {
+            self.sender.refuse_queued(cause.failure);
         }
     }
 }
 
-/// Whether a retry may succeed. `Conflict` counts as temporary, because it means that an earlier
-/// append of the session has not reached the leader.
-fn is_temporary(failure: &Failure) -> bool {
-    matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Conflict)
+/// Whether a retry of an append may succeed.
+fn is_temporary(error: &WriteError) -> bool {
+    is_gap(error) || lacks_leader(&error.failure)
+}
+
+/// Whether an earlier append of the session has not reached the leader.
+fn is_gap(error: &WriteError) -> bool {
+    matches!(error.reason, Reason::Gap { .. })
+}
+
+fn lacks_leader(failure: &Failure) -> bool {
+    matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout)
 }
 
 fn timed_out() -> Failure {

@@ -51,6 +51,7 @@ pub use crate::health::open_files;
 pub use crate::requests::append_unit::{AppendResults, Appending};
 use crate::requests::ask;
 pub use crate::requests::refused::client_error;
+pub use crate::requests::write_error::WriteError;
 pub use crate::service::access::token_cache::{Digest, Resource, TokenCache};
 pub use crate::service::read::client_feed::{ClientFeed, OwnFeed};
 pub use crate::service::read::positions::{IssuedPosition, ReadPosition, lost_in_stream};

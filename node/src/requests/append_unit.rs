@@ -12,10 +12,10 @@ use graven_replica::Rejection;
 use tokio::sync::oneshot;
 
 use crate::handle::budget::BudgetCharge;
-use crate::requests::refused::client_error;
+use crate::requests::write_error::WriteError;
 
 /// The results of several appends that were submitted together, in the order of the appends.
-pub type AppendResults = Vec<Result<Ack, Failure>>;
+pub type AppendResults = Vec<Result<Ack, WriteError>>;
 
 /// Collects the results of appends that one caller has submitted together. The results are sent
 /// when the last reference is dropped. An append without a result by then has an unknown outcome.
@@ -32,7 +32,7 @@ pub(crate) struct Unit {
 
 #[derive(Debug, Default)]
 struct Answers {
-    results: Vec<Option<Result<Ack, Failure>>>,
+    results: Vec<Option<Result<Ack, WriteError>>>,
     /// The number of appends that were refused for any reason other than a leader change.
     refusals: u32,
 }
@@ -49,7 +49,7 @@ impl Unit {
     ) -> Arc<Unit> {
         let mut results = vec![None; reply.count];
         for (position, failure) in forbidden {
-            results[position] = Some(Err(failure));
+            results[position] = Some(Err(failure.into()));
         }
 
         let answers = Mutex::new(Answers { results, refusals: 0 });
@@ -78,7 +78,7 @@ impl Drop for Unit {
 
         let stopped = || {
             let message = "the node stopped before it answered; the records may or may not be in the log";
-            Err(Failure::unknown(ErrorCode::Unavailable, message))
+            Err(Failure::unknown(ErrorCode::Unavailable, message).into())
         };
         if let Some(reply) = self.reply.take() {
             reply.send(results.into_iter().map(|result| result.unwrap_or_else(stopped)).collect());
@@ -104,14 +104,14 @@ impl Slot {
         let result = match answer {
             Ok(ack) => Ok(ack),
             Err(Rejection::NotLeader { .. } | Rejection::Transferring | Rejection::ReadFailed) => {
-                Err(Failure::leader_changed())
+                Err(Failure::leader_changed().into())
             }
-            Err(rejection @ Rejection::LostLeadership { .. }) => Err(client_error(rejection)),
+            Err(rejection @ Rejection::LostLeadership { .. }) => Err(rejection.into()),
             Err(rejection) => {
                 answers.refusals += 1;
                 Err(match (rejection, self.refusal) {
-                    (Rejection::Conflict { .. }, Some(refusal)) => *refusal,
-                    (rejection, _) => client_error(rejection),
+                    (Rejection::Conflict { .. }, Some(refusal)) => (*refusal).into(),
+                    (rejection, _) => rejection.into(),
                 })
             }
         };
@@ -144,7 +144,7 @@ impl UnitReply {
     }
 
     pub(crate) fn fail(self, failure: &Failure) {
-        let results = vec![Err(failure.clone()); self.count];
+        let results = vec![Err(failure.clone().into()); self.count];
         self.send(results);
     }
 }
@@ -162,7 +162,7 @@ impl Future for Appending {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AppendResults> {
         let lost = || Failure::refused(ErrorCode::Unavailable, "the connection to the leader is lost");
-        self.answered.poll_unpin(cx).map(|results| results.unwrap_or_else(|_| vec![Err(lost()); self.count]))
+        self.answered.poll_unpin(cx).map(|results| results.unwrap_or_else(|_| vec![Err(lost().into()); self.count]))
     }
 }
 
@@ -190,7 +190,7 @@ mod tests {
         assert!((&mut appending).now_or_never().is_none());
 
         drop(unit);
-        let mut results = appending.await;
+        let mut results = Vec::from_iter(appending.await.into_iter().map(|result| result.map_err(Failure::from)));
         assert_eq!(results.pop().map(|result| result.map_err(|failure| failure.outcome)), Some(Err(Outcome::Unknown)));
         let with_detail = refused(ErrorCode::Conflict).with("share", 5);
         assert_eq!(

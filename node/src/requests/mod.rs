@@ -4,3 +4,4 @@ pub(crate) mod append_unit;
 pub(crate) mod ask;
 pub(crate) mod input;
 pub(crate) mod refused;
+pub(crate) mod write_error;

@@ -3,9 +3,11 @@
 //! Only rejections that code must tell apart are listed here. Any other rejection is a
 //! [`Rejection::Failed`], whose message is written by the code that detects the failure.
 
-use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
+use graven_net::server::{self, ErrorCode, Failure, LeaderView, Outcome};
 use graven_replica::Rejection;
 use graven_replica::append::idempotency_keys::KEYS_MAX;
+use graven_replica::features::producers::BatchRefusal;
+use graven_replica::features::staged::Refusal;
 use graven_replica::features::streams::table::{PRODUCERS_MAX, StreamRefusal};
 use graven_replica::membership::change::ChangeRefused;
 use graven_wal::ReadError;
@@ -61,6 +63,18 @@ impl From<Refused> for Failure {
             Refused::Rejected(rejection) => client_error(rejection),
             Refused::Failed(failure) => failure,
         }
+    }
+}
+
+/// Converts the replica's rejection of an append to the answer on the wire. `leader` is called only
+/// if this node does not lead.
+pub(crate) fn append_answer(rejection: Rejection, leader: impl FnOnce() -> LeaderView) -> server::Rejection {
+    match rejection {
+        Rejection::NotLeader { .. } => server::Rejection::NotLeader(leader()),
+        Rejection::LostLeadership { .. } => server::Rejection::Unsure,
+        Rejection::Gap { expected } => server::Rejection::Gap { expected },
+        Rejection::Transferring | Rejection::ReadFailed => server::Rejection::Again,
+        other => server::Rejection::Failed(client_error(other)),
     }
 }
 
@@ -149,6 +163,9 @@ pub fn client_error(rejection: Rejection) -> Failure {
             Failure::refused(ErrorCode::NotFound, "the stream was dropped or has expired; see `graven stream list`")
         }
         Rejection::Stream(why) => stream_refused(why),
+        Rejection::Batch(why) => batch_refused(why),
+        Rejection::Transaction(why) => transaction_refused(why),
+        Rejection::TableFull { limit, message } => Failure::refused(ErrorCode::Conflict, message).with("limit", limit),
         Rejection::KeyReused => Failure::refused(
             ErrorCode::Conflict,
             "this idempotency key was used for other records within the last five minutes; use a new key for each \
@@ -163,6 +180,13 @@ pub fn client_error(rejection: Rejection) -> Failure {
             "the limit of idempotency keys within five minutes is reached; append more records per request",
         )
         .with("limit", KEYS_MAX as u64),
+        Rejection::KeyShareUsed { share } => {
+            let message = format!(
+                "this client has used up its share of {share} idempotency keys within five minutes; append more \
+                 records per request"
+            );
+            Failure::refused(ErrorCode::Unavailable, message).with("limit", share)
+        }
         Rejection::SessionExpired => Failure::unknown(
             ErrorCode::SessionExpired,
             "the session has expired, so it is unknown whether the append is in the log; read the log to find out",
@@ -212,8 +236,9 @@ pub fn client_error(rejection: Rejection) -> Failure {
 
 /// Converts a stream's refusal of an append to an error for the client.
 ///
-/// An append response has only two numeric fields, so they are reused: `fence` carries a producer's
-/// epoch, and `limit` a sequence number. [`Failure::reason`] decodes them.
+/// An append's answer has only three numeric fields, so they are reused: `fence` carries a
+/// producer's epoch, and `limit` a sequence number. A follower that has forwarded the append
+/// decodes them with [`Failure::reason`].
 fn stream_refused(why: StreamRefusal) -> Failure {
     let conflict = |message: String| Failure::refused(ErrorCode::Conflict, message);
     match why {
@@ -236,6 +261,40 @@ fn stream_refused(why: StreamRefusal) -> Failure {
         }
         StreamRefusal::Order => conflict("the order is not greater than that of the previous append".to_owned()),
     }
+}
+
+/// Converts the refusal of a Kafka producer's batch. The details are reused as in
+/// [`stream_refused`].
+fn batch_refused(why: BatchRefusal) -> Failure {
+    match why {
+        BatchRefusal::OldEpoch { epoch } => {
+            let message = format!("the producer is in epoch {epoch}, and this batch has an earlier one");
+            Failure::refused(ErrorCode::Fenced, message).with("fence", epoch)
+        }
+        BatchRefusal::Gap { expected, sent } => {
+            let message = format!("the producer's next sequence number is {expected}, not {sent}");
+            Failure::refused(ErrorCode::Conflict, message).with("limit", u64::from(expected))
+        }
+        BatchRefusal::Stored { end } => {
+            Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end.0)
+        }
+        BatchRefusal::UnknownProducer { has_evicted } => {
+            let knows = if has_evicted { "no longer knows" } else { "does not know" };
+            Failure::refused(ErrorCode::SessionExpired, format!("the stream {knows} this producer"))
+        }
+    }
+}
+
+fn transaction_refused(why: Refusal) -> Failure {
+    let (code, message) = match why {
+        Refusal::Fenced => (ErrorCode::Fenced, "the transactional id has a newer producer, or has timed out"),
+        Refusal::UnknownProducer => (ErrorCode::NotFound, "the transactional id does not have this producer"),
+        Refusal::WrongState => (ErrorCode::Conflict, "the transactional id has no such transaction"),
+        Refusal::Busy => (ErrorCode::Unavailable, "the transaction is being committed; try again in a moment"),
+        Refusal::Foreign => (ErrorCode::Forbidden, "the transactional id belongs to another caller"),
+        Refusal::Rebalanced => (ErrorCode::Unavailable, "the members of the group have changed; try again"),
+    };
+    Failure::refused(code, message)
 }
 
 fn change_refused(why: &ChangeRefused) -> Failure {

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use graven_net::peer::PeerStreams;
 use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
-use graven_protocol::reason::{Numbering, Reason};
+use graven_protocol::reason::Reason;
 use graven_raft::{NodeId, Role};
 use tokio::sync::watch;
 
 use crate::context::ReplicatedLog;
 use crate::requests::ask::retry_until_leader;
+use crate::requests::write_error::WriteError;
 
 /// How long a request is retried while the cluster has no leader, before it fails.
 pub const LEADER_WAIT: Duration = Duration::from_secs(10);
@@ -42,11 +43,11 @@ pub(super) enum Leader<'a> {
 /// # Errors
 /// The last attempt's error. If an earlier attempt's answer was lost, the outcome is reported as
 /// *unknown*, unless the error proves that the attempt had no effect: see [`was_checked`].
-pub(super) async fn at_leader<'a, T, F: Future<Output = Result<T, Failure>>>(
+pub(super) async fn at_leader<'a, T, F: Future<Output = Result<T, WriteError>>>(
     log: &'a ReplicatedLog,
     again: RetryPolicy,
     attempt: impl Fn(Leader<'a>) -> F,
-) -> Result<T, Failure> {
+) -> Result<T, WriteError> {
     let attempt = &attempt;
     until_answered(log.leader.clone(), again, move || async move { attempt(leader_of(log)?).await }).await
 }
@@ -61,29 +62,30 @@ pub(super) fn leader_of(log: &ReplicatedLog) -> Result<Leader<'_>, Failure> {
     Ok(Leader::There(log.peer_streams.get().ok_or_else(|| refused("the node is starting"))?, leader))
 }
 
-async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
+async fn until_answered<T, F: Future<Output = Result<T, WriteError>>>(
     leader: watch::Receiver<LeaderView>,
     again: RetryPolicy,
     attempt: impl Fn() -> F,
-) -> Result<T, Failure> {
+) -> Result<T, WriteError> {
     // Whether an earlier attempt may have succeeded.
     let is_unsure = AtomicBool::new(false);
     // Classifies each attempt for `retry_until_leader`: `Err(_)` is retried, while `Ok(Err(_))` is
     // a final failure.
     let classified = async || match attempt().await {
-        Err(failure) if failure.code != ErrorCode::Unavailable || lacks_keys(&failure) => Ok(Err(failure)),
-        Err(failure) if again == RetryPolicy::Never => Ok(Err(failure)),
-        Err(failure) if failure.outcome == Outcome::Refused => Err(failure),
-        Err(failure) if again == RetryPolicy::Always => {
+        // The table of idempotency keys stays full for longer than a node keeps retrying.
+        Err(error) if error.reason == Reason::KeysFull => Ok(Err(error)),
+        Err(error) if error.failure.code != ErrorCode::Unavailable || again == RetryPolicy::Never => Ok(Err(error)),
+        Err(error) if error.failure.outcome == Outcome::Refused => Err(error.failure),
+        Err(error) if again == RetryPolicy::Always => {
             is_unsure.store(true, Ordering::Relaxed);
-            Err(Failure { outcome: Outcome::Refused, ..failure })
+            Err(Failure { outcome: Outcome::Refused, ..error.failure })
         }
         answered => Ok(answered),
     };
 
-    match retry_until_leader(leader, LEADER_WAIT, classified).await.and_then(|answered| answered) {
-        Err(failure) if is_unsure.into_inner() && !was_checked(&failure) => {
-            Err(Failure { outcome: Outcome::Unknown, ..failure })
+    match retry_until_leader(leader, LEADER_WAIT, classified).await.unwrap_or_else(|failure| Err(failure.into())) {
+        Err(error) if is_unsure.into_inner() && !was_checked(&error) => {
+            Err(Failure { outcome: Outcome::Unknown, ..error.failure }.into())
         }
         answered => answered,
     }
@@ -92,15 +94,9 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
 /// Whether the leader refused the request after validating it against the replicated state. The
 /// leader would then have recognised a retry of a successful attempt. So no attempt of this request
 /// has had an effect.
-fn was_checked(failure: &Failure) -> bool {
-    lacks_keys(failure)
+fn was_checked(WriteError { failure, reason, .. }: &WriteError) -> bool {
+    *reason == Reason::KeysFull
         || matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
-}
-
-/// Whether `failure` says that the table of idempotency keys is full. The table stays full for
-/// longer than a node keeps retrying.
-fn lacks_keys(failure: &Failure) -> bool {
-    failure.reason(Numbering::None) == Reason::KeysFull
 }
 
 #[cfg(test)]
@@ -110,11 +106,11 @@ mod tests {
     use super::*;
 
     /// The result for a caller whose first attempt gets no answer, and whose retry gets `second`.
-    async fn after_a_lost_answer(second: Result<u64, Failure>) -> Result<u64, Failure> {
+    async fn after_a_lost_answer(second: Result<u64, WriteError>) -> Result<u64, WriteError> {
         let (_told, leader) = watch::channel(LeaderView::default());
         let is_first = Cell::new(true);
         let lost = Failure::unknown(ErrorCode::Unavailable, "no answer");
-        let attempt = async || if is_first.replace(false) { Err(lost.clone()) } else { second.clone() };
+        let attempt = async || if is_first.replace(false) { Err(lost.clone().into()) } else { second.clone() };
         until_answered(leader, RetryPolicy::Always, attempt).await
     }
 
@@ -122,8 +118,8 @@ mod tests {
     async fn a_lost_answer_makes_the_outcome_unknown() {
         assert_eq!(after_a_lost_answer(Ok(7)).await, Ok(7), "the request is retried");
         let outcome = async |code| {
-            let told = after_a_lost_answer(Err(Failure::refused(code, "no"))).await;
-            told.map_err(|failure| (failure.code, failure.outcome))
+            let told = after_a_lost_answer(Err(Failure::refused(code, "no").into())).await;
+            told.map_err(|error| (error.failure.code, error.failure.outcome))
         };
         assert_eq!(outcome(ErrorCode::DiskFull).await, Err((ErrorCode::DiskFull, Outcome::Unknown)));
         assert_eq!(
@@ -131,5 +127,19 @@ mod tests {
             Err((ErrorCode::NotFound, Outcome::Refused)),
             "the leader checked its state"
         );
+    }
+
+    #[tokio::test]
+    async fn a_full_table_of_idempotency_keys_is_refused_without_a_retry() {
+        let (_told, leader) = watch::channel(LeaderView::default());
+        let full = WriteError::from(graven_replica::Rejection::TooManyKeys);
+        let attempts = Cell::new(0);
+        let attempt = async || {
+            attempts.set(attempts.get() + 1);
+            Err::<u64, _>(full.clone())
+        };
+
+        assert_eq!(until_answered(leader, RetryPolicy::Always, attempt).await, Err(full.clone()));
+        assert_eq!(attempts.get(), 1);
     }
 }

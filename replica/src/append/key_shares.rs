@@ -5,9 +5,8 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use graven_protocol::{ErrorCode, Failure};
-
 use super::idempotency_keys::{KEY_MS, KEYS_MAX};
+use crate::effect::Rejection;
 use crate::shares::Capacity;
 
 const CAPACITY: Capacity = Capacity { limit: KEYS_MAX, of: "idempotency keys" };
@@ -23,7 +22,7 @@ pub(crate) struct KeyShares {
 impl KeyShares {
     /// Checks that one more idempotency key is within the quota of `client`. `held` is the number
     /// of keys of all clients together.
-    pub(crate) fn check(&mut self, client: u64, held: usize, now_ms: u64) -> Result<(), Failure> {
+    pub(crate) fn check(&mut self, client: u64, held: usize, now_ms: u64) -> Result<(), Rejection> {
         while self.accepted.front().is_some_and(|(at_ms, _)| at_ms + KEY_MS <= now_ms)
             && let Some((_, expired)) = self.accepted.pop_front()
         {
@@ -34,14 +33,11 @@ impl KeyShares {
         }
 
         let own = self.by_client.get(&client).copied().unwrap_or(0);
-        CAPACITY.check("this client", held + 1, own + 1).map_err(|failure| {
-            let share = failure.number("share").unwrap_or(0);
-            let message = format!(
-                "this client has used up its share of {share} idempotency keys within five minutes; append more \
-                 records per request"
-            );
-            Failure::refused(ErrorCode::Unavailable, message).with("limit", share)
-        })
+        if CAPACITY.allows(held + 1, own + 1) {
+            Ok(())
+        } else {
+            Err(Rejection::KeyShareUsed { share: CAPACITY.share() as u64 })
+        }
     }
 
     pub(crate) fn add(&mut self, client: u64, now_ms: u64) {

@@ -1,6 +1,6 @@
 //! Plain data types of individual features, which appear in effects and rejections.
 
-use crate::offsets::LogOffset;
+use crate::offsets::{LogOffset, StreamOffset};
 
 /// Metadata of a snapshot of an application's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -26,6 +26,52 @@ impl SnapshotMeta {
     pub fn log_offset(&self) -> LogOffset {
         LogOffset(self.offset)
     }
+}
+
+/// Why the sequence numbers of a Kafka producer rule out its batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BatchRefusal {
+    /// The producer has already started a later epoch.
+    OldEpoch {
+        /// The producer's current epoch.
+        epoch: u64,
+    },
+    /// An earlier batch is missing.
+    Gap {
+        /// The sequence number that the producer must send next.
+        expected: u32,
+        /// The sequence number of the refused batch.
+        sent: u32,
+    },
+    /// The batch is stored, but is no longer among the last five, whose offsets are known.
+    Stored {
+        /// The offset after the producer's last batch.
+        end: StreamOffset,
+    },
+    /// The producer is unknown, and an earlier batch may be in flight.
+    UnknownProducer {
+        /// Whether any producer was evicted from the stream.
+        has_evicted: bool,
+    },
+}
+
+/// Why the state of a transactional id of Kafka's protocol rules out a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransactionRefusal {
+    /// The producer's epoch is not the current one.
+    Fenced,
+    /// The transactional id is unknown, or is assigned to a different producer id.
+    UnknownProducer,
+    /// No transaction is open, or the request tries to commit an aborted transaction or to abort a
+    /// committed transaction.
+    WrongState,
+    /// The transaction's records are being copied to their streams, or the transaction has changed
+    /// during the request. A retry may succeed.
+    Busy,
+    /// The transactional id belongs to another client.
+    Foreign,
+    /// The members of the consumer group have changed since the request was checked.
+    Rebalanced,
 }
 
 /// Why a stream rejects an append.

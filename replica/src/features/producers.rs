@@ -10,14 +10,15 @@ use std::ops::Bound;
 
 use graven_frame::{Frame, Group, GroupHeader, Kind, RecordRef};
 use graven_protocol::levels::RESTORED_PRODUCERS_LEVEL;
-use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::streams::StreamHead;
-use graven_protocol::{ErrorCode, Failure, wire};
+use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use crate::Replica;
 use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::codec::{Fields, Values};
+use crate::effect::Rejection;
+pub use crate::effect::values::BatchRefusal;
 use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::features::streams::table::{STREAMS_MAX, StreamAppend, each_append};
 use crate::membership::{Members, voids_sessions};
@@ -300,15 +301,14 @@ impl ProducerValidator<'_> {
     ///
     /// A producer cannot resend acknowledged batches that a restore has lost. So if its first batch
     /// after a restore leaves a gap, the producer is treated as unknown.
-    pub(crate) fn validate(&self, batch: &ProducerBatch) -> Result<Option<StreamOffset>, Failure> {
+    pub(crate) fn validate(&self, batch: &ProducerBatch) -> Result<Option<StreamOffset>, BatchRefusal> {
         let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
         let verdict =
             validate_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.stream));
 
         let may_skip = |row| self.table.predates_restore(row) && !self.changed.contains_key(&batch.key);
-        let is_gap = |failure: &Failure| matches!(failure.reason(Numbering::Kafka), Reason::Gap { .. });
         match verdict {
-            Err(failure) if is_gap(&failure) && known.is_some_and(may_skip) && batch.span.sequence > 0 => {
+            Err(BatchRefusal::Gap { .. }) if known.is_some_and(may_skip) && batch.span.sequence > 0 => {
                 validate_sequence(None, batch, true)
             }
             verdict => verdict,
@@ -326,27 +326,15 @@ impl ProducerValidator<'_> {
 /// Checks a batch's sequence number. Returns `None` for the producer's next batch, or the stream
 /// offset of a duplicate. `known` is the producer's state in the stream, and `has_evicted` tells
 /// whether any producer was evicted from that stream.
-///
-/// # Errors
-/// An append's answer can carry only an error code and three numbers. They identify the cases as
-/// follows:
-///
-/// | case | code | detail |
-/// |---|---|---|
-/// | the producer has a later epoch | `fenced` | `fence` |
-/// | an earlier batch is missing | `conflict` | `limit` |
-/// | stored, but not among the last five | `conflict` | `next_offset` |
-/// | the producer is unknown, and an earlier batch may be in flight | `session_expired` | |
 #[inline]
 pub(crate) fn validate_sequence(
     known: Option<&Row>,
     batch: &ProducerBatch,
     has_evicted: bool,
-) -> Result<Option<StreamOffset>, Failure> {
+) -> Result<Option<StreamOffset>, BatchRefusal> {
     let Span { sequence, count, .. } = batch.span;
     if let Some(row) = known.filter(|row| batch.epoch < row.epoch) {
-        let message = format!("the producer is in epoch {}, and this batch has an earlier one", row.epoch);
-        return Err(Failure::refused(ErrorCode::Fenced, message).with("fence", row.epoch));
+        return Err(BatchRefusal::OldEpoch { epoch: row.epoch });
     }
 
     let row = known.filter(|row| row.epoch == batch.epoch);
@@ -363,8 +351,7 @@ pub(crate) fn validate_sequence(
     if known.is_none() {
         // The stream has no state for this producer: either the stream was created after the
         // producer started, or the state was evicted.
-        let knows = if has_evicted { "no longer knows" } else { "does not know" };
-        let unknown = Failure::refused(ErrorCode::SessionExpired, format!("the stream {knows} this producer"));
+        let unknown = BatchRefusal::UnknownProducer { has_evicted };
         return if batch.is_oldest { Ok(None) } else { Err(unknown) };
     }
 
@@ -375,11 +362,16 @@ pub(crate) fn validate_sequence(
     // stream's length.
     let stored_max = if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end.0 };
     if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
-        return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end.0));
+        return Err(BatchRefusal::Stored { end });
     }
 
-    let message = format!("the producer's next sequence number is {expected}, not {sequence}");
-    Err(Failure::refused(ErrorCode::Conflict, message).with("limit", u64::from(expected)))
+    Err(BatchRefusal::Gap { expected, sent: sequence })
+}
+
+impl From<BatchRefusal> for Rejection {
+    fn from(refusal: BatchRefusal) -> Rejection {
+        Rejection::Batch(refusal)
+    }
 }
 
 /// A decoded log entry that changes producers.
@@ -519,41 +511,42 @@ mod tests {
         Producers::decode(&mut Fields::new(&table.encode().expect("not empty"))).expect("valid")
     }
 
-    /// Validates `batch`. Returns the offset of a duplicate, or the error code and detail key of a
-    /// refusal.
-    fn verdict(table: &Producers, batch: ProducerBatch) -> Result<Option<StreamOffset>, (ErrorCode, &'static str)> {
-        ProducerValidator::new(table).validate(&batch).map_err(|failure| {
-            let detail = ["fence", "limit", "next_offset"].into_iter().find(|key| failure.number(key).is_some());
-            (failure.code, detail.unwrap_or_default())
-        })
+    fn verdict(table: &Producers, batch: ProducerBatch) -> Result<Option<StreamOffset>, BatchRefusal> {
+        ProducerValidator::new(table).validate(&batch)
     }
 
-    const GAP: Result<Option<StreamOffset>, (ErrorCode, &str)> = Err((ErrorCode::Conflict, "limit"));
+    fn gap(expected: u32, sent: u32) -> Result<Option<StreamOffset>, BatchRefusal> {
+        Err(BatchRefusal::Gap { expected, sent })
+    }
 
     #[test]
     fn a_batch_is_next_repeated_early_or_fenced() {
         let table = table(&[0, 2, 4, 6, 8, 10].map(|sequence| batch(3, sequence, 2)));
         assert_eq!(verdict(&table, batch(3, 12, 9)), Ok(None));
         assert_eq!(verdict(&table, batch(3, 2, 2)), Ok(Some(StreamOffset(102))));
-        assert_eq!(verdict(&table, batch(3, 0, 2)), Err((ErrorCode::Conflict, "next_offset")));
-        assert_eq!(verdict(&table, batch(3, 10, 3)), GAP, "its last record is not stored");
-        assert_eq!(verdict(&table, batch(3, 13, 1)), GAP);
-        assert_eq!(verdict(&table, batch(3, SEQUENCES - 1000, 1)), GAP, "the stream is too short for a wrap");
-        assert_eq!(verdict(&table, batch(2, 12, 1)), Err((ErrorCode::Fenced, "fence")));
-        assert_eq!((verdict(&table, batch(4, 0, 1)), verdict(&table, batch(4, 12, 1))), (Ok(None), GAP));
+        assert_eq!(verdict(&table, batch(3, 0, 2)), Err(BatchRefusal::Stored { end: StreamOffset(112) }));
+        assert_eq!(verdict(&table, batch(3, 10, 3)), gap(12, 10), "its last record is not stored");
+        assert_eq!(verdict(&table, batch(3, 13, 1)), gap(12, 13));
+        assert_eq!(
+            verdict(&table, batch(3, SEQUENCES - 1000, 1)),
+            gap(12, SEQUENCES - 1000),
+            "the stream is too short for a wrap"
+        );
+        assert_eq!(verdict(&table, batch(2, 12, 1)), Err(BatchRefusal::OldEpoch { epoch: 3 }));
+        assert_eq!((verdict(&table, batch(4, 0, 1)), verdict(&table, batch(4, 12, 1))), (Ok(None), gap(0, 12)));
     }
 
     #[test]
     fn an_unknown_producer_begins_at_0_or_with_its_oldest_batch() {
         let (empty, oldest) =
             (Producers::default(), |sequence| ProducerBatch { is_oldest: true, ..batch(0, sequence, 1) });
-        assert_eq!(verdict(&empty, batch(0, 5, 1)), Err((ErrorCode::SessionExpired, "")));
+        assert_eq!(verdict(&empty, batch(0, 5, 1)), Err(BatchRefusal::UnknownProducer { has_evicted: false }));
         assert_eq!((verdict(&empty, batch(0, 0, 1)), verdict(&empty, oldest(5))), (Ok(None), Ok(None)));
         let table = table(&[oldest(5)]);
         assert_eq!(verdict(&table, oldest(5)), Ok(Some(StreamOffset(105))));
         assert_eq!(verdict(&table, batch(0, 6, 1)), Ok(None));
-        assert_eq!(verdict(&table, oldest(7)), GAP, "a known producer cannot skip");
-        assert_eq!(verdict(&table, batch(0, 4, 1)), GAP, "this stream has never stored it");
+        assert_eq!(verdict(&table, oldest(7)), gap(6, 7), "a known producer cannot skip");
+        assert_eq!(verdict(&table, batch(0, 4, 1)), gap(6, 4), "this stream has never stored it");
     }
 
     #[test]
@@ -562,7 +555,7 @@ mod tests {
         assert_eq!(verdict(&table, batch(0, 3, 1)), Ok(None));
         assert_eq!(verdict(&table, batch(0, SEQUENCES - 2, 5)), Ok(Some(StreamOffset(98 + u64::from(SEQUENCES)))));
         let table = self::table(&[SEQUENCES - 2, 3, 8, 13, 18].map(|sequence| batch(0, sequence, 5)));
-        assert_eq!(verdict(&table, batch(0, SEQUENCES - 9, 7)), Err((ErrorCode::Conflict, "next_offset")));
+        assert_eq!(verdict(&table, batch(0, SEQUENCES - 9, 7)), Err(BatchRefusal::Stored { end: StreamOffset(123) }));
     }
 
     #[test]
@@ -571,7 +564,7 @@ mod tests {
         let batches: Vec<ProducerBatch> =
             [batch(0, 0, 1)].into_iter().chain((0..KAFKA_PRODUCERS_MAX as u64).map(other)).collect();
         let mut table = table(&batches);
-        assert_eq!(verdict(&table, batch(0, 1, 1)), Err((ErrorCode::SessionExpired, "")));
+        assert_eq!(verdict(&table, batch(0, 1, 1)), Err(BatchRefusal::UnknownProducer { has_evicted: true }));
         assert_eq!(verdict(&table, ProducerBatch { is_oldest: true, ..batch(0, 1, 1) }), Ok(None));
         assert_eq!(verdict(&table, other(0)), Ok(Some(StreamOffset(100))));
         for (at, id) in [(1 << 20, 1 << 20), (2 << 20, 1), (3 << 20, 2 << 20)] {

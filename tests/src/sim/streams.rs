@@ -13,6 +13,7 @@ use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamSource, StreamStart};
 use graven_protocol::topics::Settings;
 use graven_replica::append::idempotency_keys::KEY_BIT;
+use graven_replica::features::producers::BatchRefusal;
 use graven_replica::features::streams::table::{NewStream, Stream, StreamCommand, StreamRefusal};
 use graven_replica::features::streams::trim::{DueStreams, PlannedTrims};
 use graven_replica::features::topics::commands::TopicCommand;
@@ -325,7 +326,7 @@ impl Cluster {
                 Ok(Answer::Appended(placed)) => {
                     return self.checkers.streams.stored(*id, &producer, Some(placed.first));
                 }
-                Err(Rejection::Failed(failure)) if failure.number("next_offset").is_some() => {
+                Err(Rejection::Batch(BatchRefusal::Stored { .. })) => {
                     return self.checkers.streams.stored(*id, &producer, None);
                 }
                 _ => {}

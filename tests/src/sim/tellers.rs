@@ -170,22 +170,28 @@ impl Cluster {
         if turn != self.tellers[teller].turn || self.rng.chance(50) {
             return Ok(());
         }
-        let refusal = if let Err(Rejection::Failed(failure)) = &answer { Refusal::of(failure) } else { None };
-        match (&step, &answer, refusal) {
-            (Step::Act(Action::Init { .. }), Ok(answer), _) => {
+        match (&step, &answer) {
+            (Step::Act(Action::Init { .. }), Ok(answer)) => {
                 self.checkers.staged.ended(transfer)?;
                 (self.tellers[teller].producer, self.tellers[teller].sequences) = (answer.typed().ok(), [0; 3]);
             }
-            (Step::Commit(_), Ok(_), _) => {
+            (Step::Commit(_), Ok(_)) => {
                 self.checkers.staged.acknowledged(transfer)?;
                 self.stats.staged_transfers += 1;
             }
-            (_, Ok(_), _) => {}
-            (_, _, Some(Refusal::Fenced)) => {
+            (_, Ok(_)) => {}
+            (_, Err(Rejection::Transaction(Refusal::Fenced))) => {
                 self.plan_init(teller);
                 return Ok(());
             }
-            (_, Err(Rejection::Failed(_)), None | Some(Refusal::WrongState | Refusal::UnknownProducer)) => {
+            (
+                _,
+                Err(
+                    Rejection::Failed(_)
+                    | Rejection::Batch(_)
+                    | Rejection::Transaction(Refusal::WrongState | Refusal::UnknownProducer),
+                ),
+            ) => {
                 return violated("answers", format!("{step:?} of transfer {transfer} is answered with {answer:?}"));
             }
             _ => return Ok(()),

@@ -10,7 +10,7 @@ pub(crate) mod target;
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RECORD_HEADER_BYTES, RecordError};
 use graven_net::server::{Ack, Caller, ErrorCode, Failure};
 use graven_net::text_file;
-use graven_node::handle::{Admitted, RetryPolicy, client_error};
+use graven_node::handle::{Admitted, RetryPolicy, WriteError, client_error};
 use graven_node::render::input::InputFormat;
 use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::group_header::Dedup;
@@ -83,7 +83,7 @@ pub(crate) async fn answer(
         check_receipt_size(&group)?;
     }
 
-    let ack = append(by, &group, false).await?;
+    let ack = append(by, &group, Numbering::None).await.map_err(not_stored)?;
     if request.wants_receipt { receipt(by, None, &ack).await } else { Ok(offsets(&ack)) }
 }
 
@@ -284,24 +284,24 @@ fn digest_of_records(body: &[u8], is_lines: bool) -> u64 {
     digest(&[&[u8::from(is_lines)], body])
 }
 
-/// Appends a group of records atomically. `is_numbered` says that the request has producer sequence
-/// headers: the leader then detects duplicates, so a retry is safe.
-pub(crate) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> Result<Ack, HttpError> {
+/// Appends a group of records atomically. If a producer has numbered the request, the leader
+/// detects duplicates, so a retry is safe.
+pub(crate) async fn append(by: &Admitted, group: &Group, numbering: Numbering) -> Result<Ack, WriteError> {
+    let is_numbered = numbering != Numbering::None;
     let dedup = Dedup::of(group.header());
     let again =
         if matches!(dedup, Dedup::Key { .. }) || is_numbered { RetryPolicy::Always } else { RetryPolicy::IfRefused };
     let has_session = matches!(dedup, Dedup::Session { .. });
-    match by.append(group, again).await {
-        Err(failure) if has_session && failure.code == ErrorCode::SessionExpired => Err(expired().into()),
-        answered => answered.map_err(not_stored),
+    match by.append(group, again, numbering).await {
+        Err(error) if has_session && error.failure.code == ErrorCode::SessionExpired => Err(expired().into()),
+        answered => answered,
     }
 }
 
 /// Converts a failed write to an HTTP error. If the table of idempotency keys is full, the error
 /// tells the caller when to retry.
-pub(crate) fn not_stored(failure: Failure) -> HttpError {
-    let is_full = failure.reason(Numbering::None) == Reason::KeysFull;
-    if is_full { HttpError::too_many(failure.message, KEYS_WAIT_SECONDS) } else { failure.into() }
+pub(crate) fn not_stored(WriteError { failure, reason, .. }: WriteError) -> HttpError {
+    if reason == Reason::KeysFull { HttpError::too_many(failure.message, KEYS_WAIT_SECONDS) } else { failure.into() }
 }
 
 /// The value of the `Retry-After` header, in seconds, when the table of idempotency keys is full.

@@ -1,9 +1,8 @@
 //! `POST /v1/log` with `at` or `in`: schedules the records of one body, as one transaction.
 
 use graven_frame::GroupHeaderSpec;
-use graven_net::server::Failure;
 use graven_node::config::parse_duration;
-use graven_node::handle::Admitted;
+use graven_node::handle::{Admitted, WriteError};
 use graven_node::render::range::parse_due_time;
 use graven_protocol::scheduled::{Due, Placement};
 use graven_protocol::transactions::{Line, PackedRecords, Retry, Transact};
@@ -66,7 +65,9 @@ impl When {
         let line = Line::Schedule { name, placement, due: self.due, records: PackedRecords::of(&group) };
         let lines = (1..).zip([line].into_iter().chain(request.lock.map(Line::Lock))).collect();
         let transaction = Transact { retry, lines };
-        by.transact(transaction).await.map_err(Failure::without_line).map_err(not_stored)?;
+        by.transact(transaction)
+            .await
+            .map_err(|error| not_stored(WriteError { failure: error.failure.without_line(), ..error }))?;
 
         let mut response = json_response(&format_args!("{{\"scheduled\":{}}}", group.header().count));
         *response.status_mut() = StatusCode::ACCEPTED;

@@ -1,6 +1,7 @@
 //! `POST /v1/log` with `stream` or `topic`: looks up the target partitions, and makes one atomic
 //! append per partition. In a session, the appends to a topic are one transaction.
 
+use futures_util::TryFutureExt as _;
 use futures_util::future::join_all;
 use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::server::{Ack, Failure};
@@ -10,6 +11,7 @@ use graven_protocol::first_append::{CreateForAppend, FirstAppend, Form, Identity
 use graven_protocol::group_header::Fence;
 use graven_protocol::operation::check_fits;
 use graven_protocol::partitioner::{FindPartitions, missing_partition};
+use graven_protocol::reason::Numbering;
 use graven_protocol::scheduled::Placement;
 use graven_protocol::streams::StreamHead;
 use graven_protocol::topics::{partition_name, split_partition};
@@ -293,7 +295,8 @@ impl Target {
         let (first, others) = parts.split_at(usize::from(request.idempotency_key.is_some()));
         let mut stored = Vec::new();
         for parts in [first, others] {
-            let results = join_all(parts.iter().map(|part| append(by, &part.group, false))).await;
+            let results =
+                join_all(parts.iter().map(|part| append(by, &part.group, Numbering::None).map_err(not_stored))).await;
             let mut errors = Vec::new();
             for (part, result) in parts.iter().zip(results) {
                 match result {
@@ -337,7 +340,7 @@ impl Target {
             lines.push(Line::Stream { name: partition_name(&self.name, partition), records, expected: None });
         }
         let transaction = Transact { retry: sequenced.retry(), lines: (1..).zip(lines).collect() };
-        let committed = by.transact(transaction).await.map_err(Failure::without_line)?;
+        let committed = by.transact(transaction).await.map_err(|error| error.failure.without_line())?;
         if committed.repeated {
             return Ok(json_response(&json!({"repeated": true})));
         }

@@ -15,7 +15,7 @@ use graven_frame::{Group, GroupHeaderSpec, MAX_GROUP_BYTES};
 use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as NodeResponse};
 use graven_net::text_file;
 use graven_net::tls::{Access, UnixTime};
-use graven_node::handle::{Admitted, NodeHandle, client_error};
+use graven_node::handle::{Admitted, NodeHandle, WriteError, client_error};
 use graven_node::render::range::parse_time;
 use graven_node::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
 use graven_protocol::first_append::FirstAppend;
@@ -40,7 +40,8 @@ use serde_json::value::RawValue;
 
 use super::HttpPort;
 use super::append::{
-    REQUEST_LIMIT, append, check_receipt_size, group, idempotency_key, receipt, set_idempotency_key, wants_receipt,
+    REQUEST_LIMIT, append, check_receipt_size, group, idempotency_key, not_stored, receipt, set_idempotency_key,
+    wants_receipt,
 };
 use super::body::{Body, LINES, Received, empty, full, json_response, typed};
 use super::errors::HttpError;
@@ -272,7 +273,7 @@ impl StreamRequest<'_> {
             },
         };
         let (id, is_new) = if topic.is_plain() {
-            self.by.create_stream(stream, append).await?
+            self.by.create_stream(stream, append).await.map_err(Failure::from)?
         } else {
             topic.create(self.by, stream).await?
         };
@@ -479,12 +480,12 @@ impl StreamRequest<'_> {
             // Sends only a close request, because there is nothing to append or the stream is
             // already closed. The leader detects a retry of the request that closed the stream.
             let close = Request::CloseStream { id: info.id, producer: producer.clone() };
-            return match self.by.request(&close).await {
+            return match self.by.numbered_request(&close, Numbering::of(producer.as_ref())).await {
                 Ok(answer) => {
                     changed(&answer)?;
                     self.appended(self.end_of(&self.after_write().await?), producer.as_ref(), true, false)
                 }
-                Err(failure) => self.answer_refusal(info.id, failure, producer.as_ref()).await,
+                Err(error) => self.answer_refusal(info.id, error, producer.as_ref()).await,
             };
         }
 
@@ -513,7 +514,8 @@ impl StreamRequest<'_> {
         }
 
         let after = |ack: &Ack| Position::new(&self.by.node, info.id, ack.last + 1);
-        match self.send(info.id, &head, messages, spec).await {
+        let records = self.records(info.id, &head, &messages, spec)?;
+        match append(self.by, &records, Numbering::of(head.producer.as_ref())).await {
             Ok(ack) if self.has_receipt => {
                 let mut response = receipt(self.by, Some(&self.name), &ack).await?;
                 let usual = self.appended(after(&ack), None, closes, true)?;
@@ -521,10 +523,7 @@ impl StreamRequest<'_> {
                 Ok(response)
             }
             Ok(ack) => self.appended(after(&ack), head.producer.as_ref(), closes, true),
-            Err(error) => match error.into_failure() {
-                Ok(failure) => self.answer_refusal(info.id, failure, head.producer.as_ref()).await,
-                Err(error) => Err(error),
-            },
+            Err(error) => self.answer_refusal(info.id, error, head.producer.as_ref()).await,
         }
     }
 
@@ -560,7 +559,8 @@ impl StreamRequest<'_> {
         messages: Vec<Bytes>,
         spec: GroupHeaderSpec,
     ) -> Result<Ack, HttpError> {
-        append(self.by, &self.records(id, head, &messages, spec)?, head.producer.is_some()).await
+        let records = self.records(id, head, &messages, spec)?;
+        append(self.by, &records, Numbering::of(head.producer.as_ref())).await.map_err(not_stored)
     }
 
     /// Encodes `messages` as an append to the stream `id`, and checks their size.
@@ -634,10 +634,10 @@ impl StreamRequest<'_> {
     async fn answer_refusal(
         &self,
         id: u64,
-        mut failure: Failure,
+        error: WriteError,
         producer: Option<&Producer>,
     ) -> Result<Response<Body>, HttpError> {
-        let mut reason = failure.reason(Numbering::of(producer));
+        let WriteError { mut failure, mut reason, transaction } = error;
         if let (Reason::SequenceOrFull, Some(sent)) = (reason, producer) {
             reason = Reason::from_stored(sent, self.by.last_append_of(&self.name, id, &sent.id).await?.as_ref());
             failure.details.remove("limit");
@@ -662,7 +662,7 @@ impl StreamRequest<'_> {
             | (
                 Reason::SequenceOrFull | Reason::StoredBatch | Reason::TableFull | Reason::KeysFull | Reason::Other,
                 _,
-            ) => Err(failure.into()),
+            ) => Err(not_stored(WriteError { failure, reason, transaction })),
         }
     }
 

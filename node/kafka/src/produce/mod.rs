@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use graven_frame::Group;
-use graven_net::server::{Ack, Failure};
-use graven_node::handle::{Appending, BudgetCharge, check_json, is_json_type};
+use graven_net::server::Ack;
+use graven_node::handle::{Appending, BudgetCharge, WriteError, check_json, is_json_type};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::topics::PARTITIONS_MAX;
 use graven_replica::StreamOffset;
@@ -178,7 +178,7 @@ fn decode(session: &Session, batch: RecordBatch<'_>, stream: &Stream, topic: &St
 }
 
 impl Sent {
-    fn on_answer(self, answer: Result<Ack, Failure>) -> Result<Stored, Error> {
+    fn on_answer(self, answer: Result<Ack, WriteError>) -> Result<Stored, Error> {
         let ack = answer.map_err(Error::of_append).map_err(|error| match error.code {
             // All clients resend after `NOT_LEADER_OR_FOLLOWER`, whereas `UNKNOWN_PRODUCER_ID` is
             // fatal for some clients.

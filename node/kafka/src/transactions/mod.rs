@@ -79,7 +79,7 @@ fn check_coordinator(session: &Session, id: &str) -> Result<u64, Code> {
 async fn begin(session: &Session, id: &str, producer: ProducerEpoch) -> Result<(), Code> {
     check_coordinator(session, id)?;
     let begun = session.service.change_transaction(id, Action::Begin(producer)).await;
-    begun.map(drop).map_err(|failure| Code::of_transaction(&failure))
+    begun.map(drop).map_err(|error| Code::of_transaction(&error))
 }
 
 /// Replaces the error code `PRODUCER_FENCED` with an older code if the response's API version is
@@ -133,7 +133,7 @@ async fn init_transactional(
     let current = current.filter(|current| current.id != NO_PRODUCER.id);
     let init = Action::Init { timeout_ms, current, fresh_id };
     let answer = session.service.change_transaction(id, init).await;
-    answer.and_then(|answer| answer.typed()).map_err(|failure| Code::of_transaction(&failure))
+    answer.and_then(|answer| Ok(answer.typed()?)).map_err(|error| Code::of_transaction(&error))
 }
 
 /// Answers `AddPartitionsToTxn`. The partitions are validated but not stored, because graven writes
@@ -210,8 +210,9 @@ pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to:
         session.port.end_order.admit(session.accepted, term, Api::TxnOffsetCommit, producer)?;
         let action = Action::Offsets { producer, group: group.to_owned(), offsets };
         let staged = session.service.change_transaction(id, action).await;
-        outcome =
-            staged.and(Ok(term)).map_err(|failure| Code::of_refusal(&failure).unwrap_or(Code::of_commit(&failure)));
+        outcome = staged
+            .and(Ok(term))
+            .map_err(|error| error.transaction.map_or(Code::of_commit(&error.failure), Code::of_refusal));
     }
 
     // No version of the `TxnOffsetCommit` response supports `PRODUCER_FENCED`, so always send
@@ -235,7 +236,7 @@ pub(crate) async fn end(session: &Session, from: &mut Reader<'_>, to: &mut Write
         } else {
             session.service.change_transaction(id, Action::Abort(producer)).await.map(drop)
         };
-        outcome = ended.and(Ok(term)).map_err(|failure| Code::of_transaction(&failure));
+        outcome = ended.and(Ok(term)).map_err(|error| Code::of_transaction(&error));
     }
 
     let outcome = outcome.map_err(downgrade_fenced_before(2, to));

@@ -10,7 +10,6 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::embedded::batches::tests::limits;
-use crate::requests::refused::client_error;
 use crate::service::Confirmation;
 
 /// A model of a cluster: a leader with the real session table, and this node's state machine. The
@@ -39,12 +38,12 @@ enum Faults {
 }
 
 impl Cluster {
-    fn append(&mut self, group: &Group) -> Result<LogOffset, Failure> {
-        let lost = || Failure::unknown(ErrorCode::Unavailable, "the connection is lost");
+    fn append(&mut self, group: &Group) -> Result<LogOffset, WriteError> {
+        let lost = || Failure::unknown(ErrorCode::Unavailable, "the connection is lost").into();
         match self.rng.random_range(0..100) {
-            0..3 => return Err(Failure::leader_changed()),
+            0..3 => return Err(Failure::leader_changed().into()),
             3..6 => return Err(lost()),
-            6 if self.faults == Faults::All => return Err(client_error(Rejection::DiskFull)),
+            6 if self.faults == Faults::All => return Err(Rejection::DiskFull.into()),
             7 if self.faults == Faults::All => self.sessions.void(self.index),
             _ => {}
         }
@@ -52,8 +51,8 @@ impl Cluster {
         let first = match self.sessions.validate(group.header(), self.next_offset.0) {
             Verdict::Accept => self.store(group),
             Verdict::Duplicate(placed) => LogOffset(placed.first),
-            Verdict::Gap { expected } => return Err(client_error(Rejection::Gap { expected })),
-            _ => return Err(client_error(Rejection::SessionExpired)),
+            Verdict::Gap { expected } => return Err(Rejection::Gap { expected }.into()),
+            _ => return Err(Rejection::SessionExpired.into()),
         };
         if self.rng.random_ratio(1, 20) { Err(lost()) } else { Ok(first) }
     }

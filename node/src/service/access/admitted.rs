@@ -14,6 +14,7 @@ use graven_net::server::{
 use graven_net::tls::Access;
 use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
 use graven_protocol::positions::ReadSource;
+use graven_protocol::reason::Numbering;
 use graven_protocol::streams::{Producer, StreamInfo};
 use graven_protocol::transactions::{Committed, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
@@ -22,6 +23,7 @@ use graven_replica::{LogOffset, Replica};
 
 use crate::handle::NodeHandle;
 use crate::requests::ask::{check_level, inspect, read_index, retry_until_leader};
+use crate::requests::write_error::WriteError;
 use crate::service::leader::{LEADER_WAIT, Leader, RetryPolicy, at_leader};
 use crate::service::read::client_feed::ClientFeed;
 use crate::service::read::positions::{self, ReadPosition};
@@ -44,13 +46,14 @@ impl Admitted {
         self.caller.check_role(role_needed(Action::Append))
     }
 
-    /// Appends a batch of records through the leader. `again` says which failures are retried.
-    pub async fn append(&self, group: &Group, again: RetryPolicy) -> Result<Ack, Failure> {
+    /// Appends a batch of records through the leader. `again` says which failures are retried,
+    /// and `numbering` which kind of producer has numbered the batch.
+    pub async fn append(&self, group: &Group, again: RetryPolicy, numbering: Numbering) -> Result<Ack, WriteError> {
         let Admitted { node: NodeHandle { context: node, forwarder, rounds, .. }, caller } = self;
         let attempt = |leader| async move {
             match leader {
                 Leader::Here => rounds.append(node, caller, group).await,
-                Leader::There(_, leader) => forwarder.append(node, leader, caller, group).await,
+                Leader::There(_, leader) => forwarder.append(node, leader, caller, group, numbering).await,
             }
         };
         at_leader(&node.log, again, attempt).await
@@ -58,6 +61,16 @@ impl Admitted {
 
     /// Sends an idempotent request to the leader.
     pub fn request<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Result<Response, Failure>> {
+        Box::pin(async move { Ok(self.numbered_request(request, Numbering::None).await?) })
+    }
+
+    /// Like [`Admitted::request`], for a request that a producer may have numbered. The listener
+    /// answers with a message of the protocol, so the cause is inferred even on the leader.
+    pub fn numbered_request<'a>(
+        &'a self,
+        request: &'a Request,
+        numbering: Numbering,
+    ) -> BoxFuture<'a, Result<Response, WriteError>> {
         Box::pin(async move {
             let node = &self.node.context;
             let caller = &self.caller;
@@ -67,8 +80,8 @@ impl Admitted {
                     Leader::There(streams, leader) => request_at(streams, leader, caller, request).await?,
                 };
                 match response {
-                    Response::Failed(failure) => Err(failure),
-                    Response::NotLeader(_) => Err(Failure::leader_changed()),
+                    Response::Failed(failure) => Err(WriteError::infer(failure, numbering)),
+                    Response::NotLeader(_) => Err(Failure::leader_changed().into()),
                     response => Ok(response),
                 }
             };
@@ -82,12 +95,13 @@ impl Admitted {
             let node = &self.node.context;
             let caller = &self.caller;
             let attempt = |leader| async move {
-                match leader {
+                let changed = match leader {
                     Leader::Here => node.clients.listener.change_key(caller, write).await.into_revision(),
                     Leader::There(streams, leader) => change_key_at(streams, leader, caller, write).await,
-                }
+                };
+                changed.map_err(|failure| WriteError::infer(failure, Numbering::None))
             };
-            at_leader(&node.log, RetryPolicy::IfRefused, attempt).await
+            Ok(at_leader(&node.log, RetryPolicy::IfRefused, attempt).await?)
         })
     }
 
@@ -99,7 +113,7 @@ impl Admitted {
     /// Commits a transaction through the leader. If the answer is lost, the transaction is retried
     /// only if it has an idempotency key. A transaction in a session is not retried, because the
     /// session's owner must learn of each lost answer.
-    pub fn transact(&self, request: Transact) -> BoxFuture<'_, Result<Committed, Failure>> {
+    pub fn transact(&self, request: Transact) -> BoxFuture<'_, Result<Committed, WriteError>> {
         Box::pin(async move {
             let semantics = match request.retry {
                 Retry::Key { .. } => Semantics::Idempotent,
@@ -107,19 +121,19 @@ impl Admitted {
             };
             match operation::decode_reply::<Transact>(&self.run_sealed(operation::seal(&request)?, semantics).await?)? {
                 TransactReply::Committed(committed) | TransactReply::Repeated(committed) => Ok(committed),
-                other @ TransactReply::Cancelled => Err(Failure::unexpected(&other)),
+                other @ TransactReply::Cancelled => Err(Failure::unexpected(&other).into()),
             }
         })
     }
 
-    fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> BoxFuture<'_, Result<Bytes, Failure>> {
+    pub(crate) fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> BoxFuture<'_, Result<Bytes, WriteError>> {
         Box::pin(async move {
             let node = &self.node.context;
             let caller = &self.caller;
             let envelope = &envelope;
-            let here = || async move { Ok(operations::dispatch(node, caller, envelope).await?) };
+            let here = || operations::dispatch(node, caller, envelope);
             let again = match semantics {
-                Semantics::Read => return self.read_here(here).await,
+                Semantics::Read => return Ok(self.read_here(|| async { Ok(here().await?) }).await?),
                 Semantics::Idempotent => RetryPolicy::Always,
                 Semantics::AtMostOnce => RetryPolicy::IfRefused,
             };
@@ -130,9 +144,10 @@ impl Admitted {
             let attempt = |leader| async move {
                 let Leader::There(streams, leader) = leader else {
                     let _turn = node.clients.limits.turn(caller).await;
-                    return here().await;
+                    return Ok(here().await?);
                 };
-                operation_at(streams, leader, caller, envelope.clone()).await
+                let reply = operation_at(streams, leader, caller, envelope.clone()).await;
+                reply.map_err(|failure| WriteError::infer(failure, Numbering::None))
             };
             at_leader(&node.log, again, attempt).await
         })

@@ -254,10 +254,12 @@ async fn record(log: &ReplicatedLog, event: &AuditEvent) -> Result<(), Failure> 
     let attempt = |leader| async move {
         match leader {
             Leader::Here => Ok(submit(log, caller, AuditCommand::Event(event.clone())).await.map(drop)?),
-            Leader::There(streams, leader) => operation_at(streams, leader, caller, envelope.clone()).await.map(drop),
+            Leader::There(streams, leader) => {
+                Ok(operation_at(streams, leader, caller, envelope.clone()).await.map(drop)?)
+            }
         }
     };
-    at_leader(log, RetryPolicy::Never, attempt).await
+    Ok(at_leader(log, RetryPolicy::Never, attempt).await?)
 }
 
 /// Adds an audit event for the trims made by retention, at most once an hour. `seen` is the log's

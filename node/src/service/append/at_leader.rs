@@ -31,7 +31,7 @@ pub(crate) async fn submit(context: Arc<NodeContext>, caller: Caller, groups: Ve
         }
     }
     if allowed.is_empty() {
-        return reply.send(forbidden.into_iter().map(|(_, failure)| Err(failure)).collect());
+        return reply.send(forbidden.into_iter().map(|(_, failure)| Err(failure.into())).collect());
     }
 
     let limits = &context.clients.limits;

@@ -7,6 +7,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use graven_frame::Group;
 use graven_net::server::{Caller, ErrorCode, Failure, Request, Response, Role};
+use graven_protocol::reason::Numbering;
 use graven_replica::append::sessions::Placed;
 use graven_replica::{LogOffset, Rejection};
 use tokio::sync::oneshot;
@@ -15,7 +16,7 @@ use crate::context::ReplicatedLog;
 use crate::handle::NodeHandle;
 use crate::requests::append_unit::UnitReply;
 use crate::requests::input::{Input, PendingAppend};
-use crate::requests::refused::client_error;
+use crate::requests::write_error::WriteError;
 use crate::service::Admitted;
 use crate::service::leader::{Leader, leader_of};
 
@@ -26,7 +27,7 @@ pub(crate) const PROGRAM: &str = "(program)";
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 /// Resolves to the offset of an append's first record.
-pub(crate) type Confirmation = BoxFuture<'static, Result<LogOffset, Failure>>;
+pub(crate) type Confirmation = BoxFuture<'static, Result<LogOffset, WriteError>>;
 
 /// Sends requests to the current leader. Tests implement this trait with a faulty cluster.
 pub(crate) trait LeaderLink: Send + Sync {
@@ -57,12 +58,12 @@ pub(crate) async fn send_here(log: &ReplicatedLog, group: Group) -> Confirmation
     let on_answer = move |answer: Result<Placed, Rejection>| {
         // Treat the offset as a log offset, because the embedding program appends only to the log.
         // The node also appends dead letters here. They get a stream offset, which nobody uses.
-        let _ = reply.send(answer.map(|placed| LogOffset(placed.first)).map_err(client_error));
+        let _ = reply.send(answer.map(|placed| LogOffset(placed.first)).map_err(WriteError::from));
     };
 
     // If the node is stopping, the dropped channel reports that.
     let _ = log.inputs.send(Input::Append(group, PendingAppend::local(Box::new(on_answer)))).await;
-    Box::pin(answered.map(|answer| answer.unwrap_or_else(|_| Err(unanswered()))))
+    Box::pin(answered.map(|answer| answer.unwrap_or_else(|_| Err(unanswered().into()))))
 }
 
 impl LeaderLink for OwnAppends {
@@ -82,12 +83,12 @@ impl LeaderLink for OwnAppends {
             let leader = match leader_of(&node.context.log) {
                 Ok(Leader::Here) => return send_here(&node.context.log, group).await,
                 Ok(Leader::There(_, leader)) => leader,
-                Err(failure) => return std::future::ready(Err(failure)).boxed(),
+                Err(failure) => return std::future::ready(Err(failure.into())).boxed(),
             };
 
             let (reply, appending) = UnitReply::new(1, None);
-            node.forwarder.queue(&node.context, leader, caller, vec![group], reply).await;
-            let result = appending.map(|mut results| results.pop().unwrap_or_else(|| Err(unanswered())));
+            node.forwarder.queue(&node.context, leader, caller, vec![group], Numbering::None, reply).await;
+            let result = appending.map(|mut results| results.pop().unwrap_or_else(|| Err(unanswered().into())));
             result.map(|result| result.map(|ack| LogOffset(ack.first))).boxed()
         })
     }

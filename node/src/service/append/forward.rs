@@ -16,12 +16,14 @@ use graven_net::lock::lock;
 use graven_net::server::{Ack, Caller, ErrorCode, Failure, ForwardedAppends, GroupSender, Rejection};
 use graven_net::task;
 use graven_protocol::levels::FORWARD_LEVEL;
+use graven_protocol::reason::Numbering;
 use graven_protocol::record_meta::check_large_meta;
 use graven_raft::NodeId;
 use tokio::sync::{Notify, mpsc};
 
 use crate::context::NodeContext;
 use crate::requests::append_unit::UnitReply;
+use crate::requests::write_error::WriteError;
 
 /// Maximum number of batches of appends per caller that wait to be forwarded to the leader. The
 /// memory limit of the HTTP or Kafka port bounds their total size.
@@ -52,6 +54,7 @@ struct Queue {
 #[derive(Debug)]
 struct Forwarded {
     groups: Vec<Group>,
+    numbering: Numbering,
     reply: UnitReply,
 }
 
@@ -63,11 +66,12 @@ impl AppendForwarder {
         leader: NodeId,
         caller: &'a Caller,
         group: &'a Group,
-    ) -> BoxFuture<'a, Result<Ack, Failure>> {
+        numbering: Numbering,
+    ) -> BoxFuture<'a, Result<Ack, WriteError>> {
         Box::pin(async move {
             let (reply, appending) = UnitReply::new(1, None);
-            self.queue(node, leader, caller, vec![group.clone()], reply).await;
-            appending.await.pop().unwrap_or_else(|| Err(lost()))
+            self.queue(node, leader, caller, vec![group.clone()], numbering, reply).await;
+            appending.await.pop().unwrap_or_else(|| Err(WriteError::lost()))
         })
     }
 
@@ -79,6 +83,7 @@ impl AppendForwarder {
         leader: NodeId,
         caller: &Caller,
         groups: Vec<Group>,
+        numbering: Numbering,
         reply: UnitReply,
     ) -> BoxFuture<'static, ()> {
         if node.log.members.borrow().feature_level < FORWARD_LEVEL {
@@ -102,7 +107,7 @@ impl AppendForwarder {
             // If the appends are never sent to the leader, dropping `reply` reports them as
             // refused. Appends that were sent always get an answer, at the latest from
             // `Sent::drop`.
-            let _ = queue.units.send(Forwarded { groups, reply }).await;
+            let _ = queue.units.send(Forwarded { groups, numbering, reply }).await;
         })
     }
 
@@ -228,23 +233,24 @@ struct InFlight {
 }
 
 struct Waiter {
-    results: Vec<Option<Result<Ack, Failure>>>,
+    results: Vec<Option<Result<Ack, WriteError>>>,
     unanswered: usize,
+    numbering: Numbering,
     reply: UnitReply,
 }
 
 impl Waiter {
     /// Sends the append results to the waiting caller. Appends that the leader has not answered
     /// fail with the error from `otherwise`.
-    fn finish(self, otherwise: &dyn Fn() -> Failure) {
+    fn finish(self, otherwise: &dyn Fn() -> WriteError) {
         self.reply.send(self.results.into_iter().map(|result| result.unwrap_or_else(|| Err(otherwise()))).collect());
     }
 }
 
 impl InFlight {
-    fn fail_all(&mut self, failure: &Failure) {
+    fn fail_all(&mut self, error: &WriteError) {
         for waiter in std::mem::take(&mut self.waiters).into_values() {
-            waiter.finish(&|| failure.clone());
+            waiter.finish(&|| error.clone());
         }
     }
 
@@ -261,14 +267,15 @@ impl Sent {
         lock(&self.in_flight)
     }
 
-    fn add(&self, Forwarded { groups, reply }: Forwarded) -> Vec<Group> {
+    fn add(&self, Forwarded { groups, numbering, reply }: Forwarded) -> Vec<Group> {
         if groups.is_empty() {
             return groups;
         }
         let mut in_flight = self.in_flight();
         let first = in_flight.last + 1;
         in_flight.last += groups.len() as u64;
-        in_flight.waiters.insert(first, Waiter { results: vec![None; groups.len()], unanswered: groups.len(), reply });
+        let waiter = Waiter { results: vec![None; groups.len()], unanswered: groups.len(), numbering, reply };
+        in_flight.waiters.insert(first, waiter);
         groups
     }
 
@@ -286,20 +293,24 @@ impl Sent {
     /// the network stream to the leader must be abandoned.
     fn answer(&self, number: u64, result: Result<Ack, Rejection>) -> bool {
         let mut in_flight = self.in_flight();
-        let result = result.map_err(failure);
         let Some((first, waiter)) = in_flight.unit_of(number) else {
             // An answer that matches no pending append means that the leader rejects the whole
             // network stream.
-            in_flight.fail_all(&result.err().unwrap_or_else(lost));
+            in_flight.fail_all(
+                &result
+                    .err()
+                    .map_or_else(WriteError::lost, |rejection| WriteError::of_answer(rejection, Numbering::None)),
+            );
             return false;
         };
 
+        let result = result.map_err(|rejection| WriteError::of_answer(rejection, waiter.numbering));
         waiter.results[(number - first) as usize] = Some(result);
         waiter.unanswered -= 1;
         if waiter.unanswered == 0
             && let Some(waiter) = in_flight.waiters.remove(&first)
         {
-            waiter.finish(&lost);
+            waiter.finish(&WriteError::lost);
         }
         if in_flight.waiters.is_empty() {
             self.all_answered.notify_one();
@@ -311,24 +322,7 @@ impl Sent {
 impl Drop for Sent {
     /// Reports an unknown outcome for all appends in flight.
     fn drop(&mut self) {
-        self.in_flight().fail_all(&lost());
-    }
-}
-
-fn lost() -> Failure {
-    let message = "the connection to the leader was lost before it answered; the records may or may not be in the log";
-    Failure::unknown(ErrorCode::Unavailable, message)
-}
-
-fn failure(rejection: Rejection) -> Failure {
-    match rejection {
-        Rejection::Failed(failure) => failure,
-        Rejection::Unsure => lost(),
-        Rejection::NotLeader(_) | Rejection::Again => Failure::leader_changed(),
-        Rejection::Gap { expected } => {
-            crate::requests::refused::client_error(graven_replica::Rejection::Gap { expected })
-        }
-        other => Failure::unexpected(&other),
+        self.in_flight().fail_all(&WriteError::lost());
     }
 }
 
@@ -347,12 +341,12 @@ mod tests {
         let group = builder.finish(GroupHeaderSpec::default());
         let [mut whole, cut] = [2, 3].map(|count| {
             let (reply, appending) = UnitReply::new(count, None);
-            sent.add(Forwarded { groups: vec![group.clone(); count], reply });
+            sent.add(Forwarded { groups: vec![group.clone(); count], numbering: Numbering::None, reply });
             appending
         });
         let ack = |first| Ack { first, last: first, records: 1, term: 1, timestamp: 1 };
-        let outcomes = |results: Vec<Result<Ack, Failure>>| {
-            Vec::from_iter(results.into_iter().map(|it| it.map(|ack| ack.first).map_err(|failure| failure.outcome)))
+        let outcomes = |results: Vec<Result<Ack, WriteError>>| {
+            Vec::from_iter(results.into_iter().map(|it| it.map(|ack| ack.first).map_err(|error| error.failure.outcome)))
         };
         assert!(sent.answer(5, Err(Rejection::Again)) && sent.answer(2, Ok(ack(20))));
         assert!((&mut whole).now_or_never().is_none());

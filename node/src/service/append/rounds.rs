@@ -14,7 +14,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use graven_frame::Group;
 use graven_net::lock::lock;
-use graven_net::server::{Ack, Caller, Failure};
+use graven_net::server::{Ack, Caller};
 use graven_net::task;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{unconstrained, yield_now};
@@ -23,6 +23,7 @@ use super::at_leader::submit;
 use super::embedded::unanswered;
 use crate::context::NodeContext;
 use crate::requests::append_unit::UnitReply;
+use crate::requests::write_error::WriteError;
 
 /// The queue in which a port collects concurrent appends for its next batch, called a round.
 #[derive(Debug, Default)]
@@ -35,7 +36,7 @@ impl AppendRounds {
         context: &Arc<NodeContext>,
         caller: &Caller,
         group: &Group,
-    ) -> Result<Ack, Failure> {
+    ) -> Result<Ack, WriteError> {
         // Do not batch a restricted caller's appends. Checking its disk quota may have to wait for
         // the disk, and a batch is cancelled as soon as it has to wait. The check would thus never
         // finish, and the cached quota would never be refreshed.
@@ -51,7 +52,7 @@ impl AppendRounds {
         match answered.await {
             Ok(Reply::Answered(result)) => result,
             Ok(Reply::NotSubmitted) => append_alone(context, caller, group).await,
-            Err(_) => Err(unanswered()),
+            Err(_) => Err(unanswered().into()),
         }
     }
 
@@ -73,10 +74,10 @@ impl AppendRounds {
 
 /// Appends `group` without batching it with other appends. Waits until the caller's limits allow
 /// it.
-async fn append_alone(context: &Arc<NodeContext>, caller: &Caller, group: &Group) -> Result<Ack, Failure> {
+async fn append_alone(context: &Arc<NodeContext>, caller: &Caller, group: &Group) -> Result<Ack, WriteError> {
     let (reply, appending) = UnitReply::new(1, None);
     Box::pin(submit(Arc::clone(context), caller.clone(), vec![group.clone()], reply)).await;
-    appending.await.pop().unwrap_or_else(|| Err(unanswered()))
+    appending.await.pop().unwrap_or_else(|| Err(unanswered().into()))
 }
 
 async fn run_round(context: Arc<NodeContext>, mut round: mpsc::Receiver<Queued>) {
@@ -145,7 +146,7 @@ struct Queued {
 }
 
 enum Reply {
-    Answered(Result<Ack, Failure>),
+    Answered(Result<Ack, WriteError>),
     NotSubmitted,
 }
 

@@ -10,6 +10,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use graven_frame::Group;
 use graven_net::task;
+use graven_protocol::reason::Numbering;
 use tokio::task::unconstrained;
 
 use super::at_leader;
@@ -19,9 +20,9 @@ use crate::service::Admitted;
 use crate::service::leader::{Leader, leader_of};
 
 impl Admitted {
-    /// Starts appends through the leader, without a client session and without retries. The appends
-    /// stay in order, also relative to the appends of later calls. `charge` is released when all
-    /// appends are answered.
+    /// Starts the appends of Kafka's batches through the leader, without a client session and
+    /// without retries. The appends stay in order, also relative to the appends of later calls.
+    /// `charge` is released when all appends are answered.
     ///
     /// The appends of one call count against the caller's limits all at once, so together they
     /// should not be much larger than a megabyte.
@@ -32,7 +33,9 @@ impl Admitted {
             Ok(Leader::Here) => {
                 start(Box::pin(at_leader::submit(Arc::clone(node), self.caller.clone(), groups, reply)))
             }
-            Ok(Leader::There(_, leader)) => start(self.node.forwarder.queue(node, leader, &self.caller, groups, reply)),
+            Ok(Leader::There(_, leader)) => {
+                start(self.node.forwarder.queue(node, leader, &self.caller, groups, Numbering::Kafka, reply))
+            }
             Err(failure) => reply.fail(&failure),
         }
         appending

@@ -12,10 +12,10 @@ use futures_util::future::{BoxFuture, join_all};
 use graven_net::server::{ErrorCode, Failure};
 use graven_net::task;
 use graven_net::wall_clock::now_ms;
-use graven_replica::Replica;
 use graven_replica::features::staged::copy::{Part, Progress};
 use graven_replica::features::staged::{Action, Claim, ProducerEpoch, Refusal};
 use graven_replica::workers::copier::{Copier, CopyError};
+use graven_replica::{Rejection, Replica};
 use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
@@ -26,7 +26,7 @@ use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk::calls::with_permit;
 use crate::requests::ask::{ask, inspect};
 
-use crate::requests::refused::client_error;
+use crate::requests::write_error::WriteError;
 use crate::service::Admitted;
 
 /// Pause of the background task that copies committed Kafka transactions, after a round in which it
@@ -48,7 +48,7 @@ impl Admitted {
         &'a self,
         id: &'a str,
         producer: ProducerEpoch,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
+    ) -> BoxFuture<'a, Result<(), WriteError>> {
         Box::pin(async move {
             let context = &self.node.context;
             let claim = self.claim(id)?;
@@ -81,7 +81,7 @@ impl Admitted {
                     return Ok(());
                 }
             }
-            Err(client_error(Refusal::Busy.into()))
+            Err(Rejection::from(Refusal::Busy).into())
         })
     }
 }
@@ -94,13 +94,13 @@ async fn read(
     storage: &Storage,
     mut copier: Copier,
     from: Progress,
-) -> Result<(Copier, Result<Part, CopyError>), Failure> {
+) -> Result<(Copier, Result<Part, CopyError>), WriteError> {
     let last = from.last;
     if log.view.borrow().readable_index < last.0 {
         let mut view = log.view.clone();
         let is_readable = timeout(WAIT_MAX, view.wait_for(|view| view.readable_index >= last.0)).await.is_ok();
         if !is_readable {
-            return Err(client_error(Refusal::Busy.into()));
+            return Err(Rejection::from(Refusal::Busy).into());
         }
     }
     let reader = storage.reader.clone();
@@ -108,7 +108,7 @@ async fn read(
         let part = copier.read(&reader, &from);
         (copier, part)
     };
-    with_permit(&storage.disk_reads.recent, read).await
+    Ok(with_permit(&storage.disk_reads.recent, read).await?)
 }
 
 /// Converts a failed read of staged batches to a client error. Also reports any log damage, which

@@ -30,7 +30,7 @@ use crate::requests::ask::{ask, inspect, report};
 
 use crate::handle::NodeHandle;
 use crate::requests::input::{Input, ReplicaRequest};
-use crate::requests::refused::client_error;
+use crate::requests::write_error::WriteError;
 
 /// Interval at which a waiting request checks whether a transaction has ended.
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -52,7 +52,7 @@ impl Admitted {
 
     /// Submits a request about the transactional id `id`. The request is queued when the future is
     /// first polled, so the order of first polls decides the order of requests.
-    pub fn change_transaction<'a>(&'a self, id: &'a str, action: Action) -> BoxFuture<'a, Result<Answer, Failure>> {
+    pub fn change_transaction<'a>(&'a self, id: &'a str, action: Action) -> BoxFuture<'a, Result<Answer, WriteError>> {
         Box::pin(unconstrained(async move {
             let claim = self.claim(id)?;
             Ok(ask(&self.node.context.log, move |replica, now, request| replica.stage(now, request, claim, action))
@@ -136,14 +136,13 @@ async fn results(requests: Vec<Staging>) -> AppendResults {
     let mut results = Vec::new();
     for Staging { answer, counts } in requests {
         let stopping = |_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping; ask another one");
-        let answer = answer.await.map_err(stopping).and_then(|answer| answer.map_err(client_error));
-        match answer.and_then(|answer| answer.typed::<StagedBatches>()) {
+        let staged = answer.await.map_err(stopping).map_err(WriteError::from);
+        match staged.and_then(|answer| Ok(answer?.typed::<StagedBatches>()?)) {
             Ok(StagedBatches { offsets, timestamp_ms: timestamp }) => {
                 let ack = |first, records| Ack { first, last: first + records - 1, records, term: 0, timestamp };
-                let acks = offsets.into_iter().zip(counts).map(|(first, count)| Ok(ack(first?.0, count.into())));
-                results.extend(acks.map(|ack| ack.map_err(client_error)));
+                results.extend(offsets.into_iter().zip(counts).map(|(first, count)| Ok(ack(first?.0, count.into()))));
             }
-            Err(failure) => results.extend(counts.iter().map(|_| Err(failure.clone()))),
+            Err(error) => results.extend(counts.iter().map(|_| Err(error.clone()))),
         }
     }
     results

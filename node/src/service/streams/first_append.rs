@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Request, Response};
 use graven_net::tls::Access;
 use graven_protocol::first_append::{CreateForAppend, FIRST_APPEND_LEVEL, FirstAppend, Form, Identity, UndoCreation};
+use graven_protocol::operation::{self, Operation as _};
 use graven_protocol::stream_retention::{CreateStream, StreamRetention};
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::features::streams::first_append::Creation;
@@ -15,6 +16,7 @@ use super::{info, new_stream};
 use crate::context::NodeContext;
 use crate::requests::ask::{ask, submit, submitter};
 use crate::requests::refused::Refused;
+use crate::requests::write_error::WriteError;
 use crate::service::Admitted;
 use crate::service::access::rights::{check_quota, may_append};
 use crate::service::operations::execute::Execute;
@@ -33,21 +35,23 @@ impl Admitted {
         &self,
         stream: CreateStream,
         append: Option<FirstAppend>,
-    ) -> BoxFuture<'_, Result<(u64, bool), Failure>> {
+    ) -> BoxFuture<'_, Result<(u64, bool), WriteError>> {
         Box::pin(async move {
             let level = self.node.members().borrow().feature_level;
             if let Some(append) = append.filter(|_| level >= FIRST_APPEND_LEVEL) {
-                return self.run(&CreateForAppend { stream, append }).await?;
+                let envelope = operation::seal(&CreateForAppend { stream, append })?;
+                let reply = self.run_sealed(envelope, CreateForAppend::SEMANTICS).await?;
+                return Ok(operation::decode_reply::<CreateForAppend>(&reply)??);
             }
             if stream.retention != StreamRetention::default() {
-                return self.run(&stream).await;
+                return Ok(self.run(&stream).await?);
             }
 
             // Use the old request type, which nodes of earlier versions understand too.
             let CreateStream { name, attributes, is_closed, source, .. } = stream;
             match self.request(&Request::CreateStream { name, attributes, is_closed, source }).await? {
                 Response::StreamOpened { id, is_new } => Ok((id, is_new)),
-                other => Err(Failure::unexpected(&other)),
+                other => Err(Failure::unexpected(&other).into()),
             }
         })
     }

@@ -15,7 +15,7 @@ use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::task;
 use graven_net::tls::Role;
 use graven_protocol::group_header::Fence;
-use graven_protocol::reason::{Numbering, Reason};
+use graven_protocol::reason::Reason;
 use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
@@ -34,6 +34,7 @@ use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
 use crate::requests::ask::{ask, inspect, report};
+use crate::requests::write_error::WriteError;
 use crate::service::access::rights::check_dead_letters;
 use crate::service::append::embedded::send_here;
 
@@ -253,9 +254,8 @@ async fn append_once(
     for spare in 0..PRODUCER_IDS {
         let id = if spare == 0 { format!("cursor {cursor}") } else { format!("cursor {cursor} {spare}") };
         let producer = Producer { id, epoch: number, sequence: 0 };
-        let numbering = Numbering::of(Some(&producer));
-        let Err(failure) = append(log, target, producer, letter).await else { return Ok(()) };
-        let epoch = match failure.reason(numbering) {
+        let Err(error) = append(log, target, producer, letter).await else { return Ok(()) };
+        let epoch = match error.reason {
             Reason::Fenced { current } => current,
             // This letter is already stored: no other letter uses this epoch, and the epoch's
             // append with sequence number 0 has succeeded.
@@ -267,7 +267,7 @@ async fn append_once(
             | Reason::TableFull
             | Reason::KeysFull
             | Reason::Closed
-            | Reason::Other => return Err(failure),
+            | Reason::Other => return Err(error.failure),
         };
 
         // The producer was fenced by the higher `epoch`. Each letter uses its serial number as the
@@ -293,7 +293,7 @@ async fn append_once(
     Err(Failure::refused(ErrorCode::Fenced, message))
 }
 
-async fn append(log: &ReplicatedLog, target: &Target, producer: Producer, letter: &Letter) -> Result<(), Failure> {
+async fn append(log: &ReplicatedLog, target: &Target, producer: Producer, letter: &Letter) -> Result<(), WriteError> {
     let head = StreamHead { name: target.name.clone(), producer: Some(producer), ..StreamHead::default() };
     let mut group = GroupBuilder::new();
     let pushed = group.push(&[&head.encode(), letter.meta.as_bytes()].concat(), &letter.payload);

@@ -1,7 +1,7 @@
 //! Submits appends and other requests to the replica, and sends the answers to their callers.
 
 use graven_frame::Group;
-use graven_net::server::{self, Ack};
+use graven_net::server::Ack;
 use graven_replica::append::sessions::Placed;
 use graven_replica::features::transactions::Transacted;
 use graven_replica::{Answer, Now, Rejection, RequestId};
@@ -11,7 +11,7 @@ use tracing::debug;
 use super::Protocol;
 use super::publish::leader_view;
 use crate::requests::input::{PendingAppend, ReplicaRequest, ReplyTo};
-use crate::requests::refused::client_error;
+use crate::requests::refused::append_answer;
 
 /// A request that the replica has not answered yet.
 pub(super) enum Pending {
@@ -84,22 +84,13 @@ impl Protocol {
         match reply_to {
             ReplyTo::Local(reply) => reply(answer),
             ReplyTo::Client(reply) => {
-                let answer = answer.map(ack_of).map_err(|rejection| self.rejected(rejection));
+                let answer =
+                    answer.map(ack_of).map_err(|rejection| append_answer(rejection, || leader_view(&self.replica)));
                 self.answered_streams.extend(reply.done_deferred(answer));
             }
             ReplyTo::Port(slot) => self.answered_units.push(slot.fill(answer.map(ack_of))),
         }
         drop(charge);
-    }
-
-    fn rejected(&self, rejection: Rejection) -> server::Rejection {
-        match rejection {
-            Rejection::NotLeader { .. } => server::Rejection::NotLeader(leader_view(&self.replica)),
-            Rejection::LostLeadership { .. } => server::Rejection::Unsure,
-            Rejection::Gap { expected } => server::Rejection::Gap { expected },
-            Rejection::Transferring | Rejection::ReadFailed => server::Rejection::Again,
-            other => server::Rejection::Failed(client_error(other)),
-        }
     }
 }
 

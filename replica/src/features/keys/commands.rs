@@ -297,7 +297,7 @@ impl Entry<'_> {
             "all keys and values together may have {} MiB; delete what nobody needs: `graven key list`",
             TOTAL_BYTES_MAX >> 20
         );
-        Err(Failure::refused(ErrorCode::Conflict, message).with("limit", TOTAL_BYTES_MAX as u64).into())
+        Err(Rejection::TableFull { limit: TOTAL_BYTES_MAX as u64, message })
     }
 }
 
@@ -398,8 +398,10 @@ mod tests {
         let large = "x".repeat(VALUE_BYTES_MAX);
         let latest = keys(&(0..31).map(|at| put(&at.to_string(), &large)).collect::<Vec<_>>());
         let unlogged = |change| draft(&latest, [request((change, None))]).0.unlogged.pop().map(|(_, answer)| answer);
-        let Some(Err(Rejection::Failed(full))) = unlogged(put("more", &large)) else { panic!("the table took it") };
-        assert_eq!(full.number("limit"), Some(TOTAL_BYTES_MAX as u64));
+        let Some(Err(Rejection::TableFull { limit, .. })) = unlogged(put("more", &large)) else {
+            panic!("the table took it")
+        };
+        assert_eq!(limit, TOTAL_BYTES_MAX as u64);
         assert_eq!((unlogged(put("7", "smaller")), unlogged(delete("7"))), (None, None));
         assert!(check(&put("a", &(large.clone() + "x"))).is_err());
     }

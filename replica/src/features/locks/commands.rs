@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use graven_protocol::ErrorCode;
 use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockKind, TTL_MS, VALUE_BYTES_MAX};
-use graven_protocol::{ErrorCode, Failure};
 use graven_raft::Index;
 
 use super::table::{ClaimState, LOCKS_BYTES_MAX, Lease, LockCommand, LockEvent, Locks, encode_commands, is_lock_name};
@@ -163,8 +163,8 @@ impl LockDraft {
                 "all sessions and locks together may take {} MiB; end those that are not needed: `graven lock list`",
                 LOCKS_BYTES_MAX >> 20
             );
-            let full = Failure::refused(ErrorCode::Conflict, message).with("limit", LOCKS_BYTES_MAX as u64);
-            return self.unlogged.push((request, Err(full.into())));
+            let full = Rejection::TableFull { limit: LOCKS_BYTES_MAX as u64, message };
+            return self.unlogged.push((request, Err(full)));
         }
 
         let own = locks.usage.of(by.owner) + self.added.of(by.owner) + bytes;

@@ -125,7 +125,7 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
 /// quota.
 pub(crate) fn check_first(streams: &Streams, by: &Submitter, due_ms: u64, count: u64) -> Result<(), Rejection> {
     check_due(due_ms, None)?;
-    Ok(check_room(streams, by, 0, count)?)
+    check_room(streams, by, 0, count)
 }
 
 /// Converts `due`, a time or a delay, into milliseconds since 1970. `time_ms` is the time that a
@@ -157,16 +157,16 @@ fn check_due(due_ms: u64, expires_ms: Option<u64>) -> Result<(), Rejection> {
 ///
 /// A stream's scheduled records are all charged to the client that first scheduled records for it.
 /// That may be another client, so this client's usage is taken to be at least `waiting`.
-fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Result<(), Failure> {
+fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Result<(), Rejection> {
     let totals = &streams.summary.schedules;
     let used = totals.records + count as usize;
     if used > SCHEDULED_MAX {
         let message = format!(
             "the limit of {SCHEDULED_MAX} scheduled records is reached; wait until some are due, or drop their stream"
         );
-        return Err(Failure::refused(ErrorCode::Conflict, message).with("limit", SCHEDULED_MAX as u64));
+        return Err(Rejection::TableFull { limit: SCHEDULED_MAX as u64, message });
     }
-    CAPACITY.admit(by, used, totals.by_owner.of(by.owner).max(waiting as usize) + count as usize)
+    Ok(CAPACITY.admit(by, used, totals.by_owner.of(by.owner).max(waiting as usize) + count as usize)?)
 }
 
 /// Returns an error if trimming the log up to the offset `before` would remove scheduled records

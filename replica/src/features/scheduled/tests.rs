@@ -130,6 +130,7 @@ fn code<T: std::fmt::Debug>(answer: Result<T, Rejection>) -> ErrorCode {
     match answer {
         Err(Rejection::Line(_, cause)) => code::<T>(Err(*cause)),
         Err(Rejection::Failed(failure)) => failure.code,
+        Err(Rejection::TableFull { .. }) => ErrorCode::Conflict,
         other => panic!("{other:?}"),
     }
 }

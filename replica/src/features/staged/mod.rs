@@ -28,10 +28,11 @@ mod tests;
 pub(crate) mod validate;
 
 use graven_frame::{Group, MAX_BODY_BYTES};
-use graven_protocol::{ErrorCode, Failure};
+use graven_protocol::ErrorCode;
 use graven_raft::Index;
 
 use crate::effect::Rejection;
+pub use crate::effect::values::TransactionRefusal as Refusal;
 use crate::features::groups::table::Committed;
 pub use crate::features::producers::ProducerEpoch;
 use crate::offsets::StreamOffset;
@@ -96,55 +97,9 @@ pub struct StagedBatches {
     pub timestamp_ms: u64,
 }
 
-/// Why the state of a transactional id rules out a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
-    /// The producer's epoch is not the current one.
-    Fenced,
-    /// The transactional id is unknown, or is assigned to a different producer id.
-    UnknownProducer,
-    /// No transaction is open, or the request tries to commit an aborted transaction or to abort a
-    /// committed transaction.
-    WrongState,
-    /// The transaction's records are being copied to their streams, or the transaction has changed
-    /// during the request. A retry may succeed.
-    Busy,
-    /// The transactional id belongs to another client.
-    Foreign,
-    /// The members of the consumer group have changed since the request was checked.
-    Rebalanced,
-}
-
-impl Refusal {
-    const ALL: [Refusal; 6] = [
-        Refusal::Fenced,
-        Refusal::UnknownProducer,
-        Refusal::WrongState,
-        Refusal::Busy,
-        Refusal::Foreign,
-        Refusal::Rebalanced,
-    ];
-    const DETAIL: &str = "transaction";
-
-    /// Converts `failure` back into a `Refusal`; `None` if the failure has another cause.
-    #[must_use]
-    pub fn of(failure: &Failure) -> Option<Refusal> {
-        let number = failure.number(Refusal::DETAIL)?;
-        Refusal::ALL.into_iter().find(|refusal| *refusal as u64 == number)
-    }
-}
-
 impl From<Refusal> for Rejection {
     fn from(refusal: Refusal) -> Rejection {
-        let (code, message) = match refusal {
-            Refusal::Fenced => (ErrorCode::Fenced, "the transactional id has a newer producer, or has timed out"),
-            Refusal::UnknownProducer => (ErrorCode::NotFound, "the transactional id does not have this producer"),
-            Refusal::WrongState => (ErrorCode::Conflict, "the transactional id has no such transaction"),
-            Refusal::Busy => (ErrorCode::Unavailable, "the transaction is being committed; try again in a moment"),
-            Refusal::Foreign => (ErrorCode::Forbidden, "the transactional id belongs to another caller"),
-            Refusal::Rebalanced => (ErrorCode::Unavailable, "the members of the group have changed; try again"),
-        };
-        Failure::refused(code, message).with(Refusal::DETAIL, refusal as u64).into()
+        Rejection::Transaction(refusal)
     }
 }
 

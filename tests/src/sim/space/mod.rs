@@ -200,6 +200,7 @@ fn is_transient(rejection: &Rejection) -> bool {
         Rejection::NotLeader { .. }
         | Rejection::LostLeadership { .. }
         | Rejection::Transferring
+        | Rejection::KeyShareUsed { .. }
         | Rejection::DiskFull => true,
         Rejection::Failed(failure) => failure.code == graven_protocol::ErrorCode::Unavailable,
         _ => false,
