@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use graven_wal::owner::Owner;
+
 use super::{MANIFEST, Manifest};
 
 /// The subdirectory of `dir` in which the old backup with this manifest is preserved.
@@ -30,5 +32,8 @@ pub(super) fn preserve(dir: &Path, manifest: &Manifest) -> io::Result<()> {
 
     // Copy the manifest instead of linking it, because a backup update locks the manifest file.
     copy(MANIFEST)?;
+    if let Some(owner) = Owner::of(dir) {
+        owner.give_tree(&to);
+    }
     File::open(&to)?.sync_all()
 }

@@ -742,7 +742,7 @@ fn remove_unlisted(dir: &Path, manifest: &Manifest) -> Result<(), BackupError> {
 }
 
 fn new_file(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+    graven_wal::owner::create_new(path, OpenOptions::new().write(true).mode(0o600))
 }
 
 fn remove(path: &Path) -> Result<(), BackupError> {

@@ -8,5 +8,6 @@ pub(crate) mod file_checks;
 #[doc(hidden)]
 pub mod health;
 pub(crate) mod machine_files;
+pub(crate) mod newest_segment;
 pub(crate) mod replace_file;
 pub(crate) mod scrub_pace;

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use graven_net::tls::{self, CertReport, Signer};
-use graven_wal::{Disk as _, Identity, RealDisk};
+use graven_wal::{Disk as _, Identity, RealDisk, owner};
 
 use super::running_retention::RunningRetention;
 use super::{
@@ -119,7 +119,8 @@ impl JoiningNode {
         let replaced = home.with_extension(REPLACED);
         let aside = replaced.join(format!("by-{id}"));
 
-        match fs::create_dir_all(&replaced).and_then(|()| fs::rename(&home, &aside)) {
+        let made = if replaced.is_dir() { Ok(()) } else { owner::create_dir(&replaced) };
+        match made.and_then(|()| fs::rename(&home, &aside)) {
             Ok(()) => sync_dir(&replaced).map(|()| aside),
             Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
                 // Fails, as it should, if the directory has the files of an earlier replacement.

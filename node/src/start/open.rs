@@ -15,6 +15,7 @@ use tracing::{info, warn};
 
 use crate::config::{NodeConfig, SyncMode};
 use crate::disk::machine_files;
+use crate::disk::newest_segment::find_lost_segment;
 use crate::errors::StartError;
 use crate::transfer::divergence;
 
@@ -59,6 +60,11 @@ pub(crate) fn open_log(
     read_marker(&disk, config)?;
     let (wal, recovered) =
         Wal::open(disk, log_options(config, tls)).map_err(|source| StartError::Log { dir: dir.clone(), source })?;
+
+    if let Some(lost) = find_lost_segment(&dir, &recovered.identity, recovered.last_index) {
+        let next = "put its own segment back; a node without peers accepts the loss with `graven wal repair --accept-data-loss`";
+        return Err(StartError::InDoubt { dir, why: format!("{lost}; {next}") });
+    }
 
     let report = &recovered.report;
     info!(

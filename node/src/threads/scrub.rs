@@ -37,9 +37,11 @@ use super::log::{LogInput, WalCall};
 use super::spawn;
 use crate::addresses::peers_file;
 use crate::addresses::peers_file::Peer;
+use crate::config::SyncMode;
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk::damage::LogHealth;
 use crate::disk::file_checks::{FILE_CHECK_EVERY, FileChecks};
+use crate::disk::newest_segment::NewestSegment;
 use crate::disk::scrub_pace::{Pass, ScrubPace};
 use crate::errors::StartError;
 use crate::requests::ask::inspect;
@@ -60,6 +62,8 @@ const LATER_SLOWER: u64 = 4;
 const PASS_PAUSE: Duration = Duration::from_secs(60);
 /// Interval between repair attempts while no node has the missing entries.
 const RETRY: Duration = Duration::from_secs(5);
+/// How soon a new segment is noted in the file `newest-segment`.
+const NOTE_SEGMENT_EVERY: Duration = Duration::from_millis(200);
 /// Pause between the steps of a segment repair, which leaves the disk time for appends.
 const REPAIR_PAUSE: Duration = Duration::from_millis(2);
 
@@ -127,7 +131,25 @@ fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
         Ok(runtime) => runtime,
         Err(cause) => return error!("cannot scrub the log while this node runs: {cause}"),
     };
+    let log = Arc::clone(&scrubber.log);
+    let reader = scrubber.reader.clone();
+    let mut newest_segment = NewestSegment::default();
+    let mut note_newest_segment = || {
+        let view = *log.view.borrow();
+        let stable = Index(view.commit_index.min(view.durable_index));
+        // Without syncs, a power failure could take the entry and leave the note.
+        if log.local.config.wal.sync != SyncMode::None {
+            newest_segment.maybe_note(&log.local.config.data_dir, &log.local.identity, &reader, stable);
+        }
+    };
+
     runtime.block_on(async {
+        let noting = async {
+            loop {
+                tokio::time::sleep(NOTE_SEGMENT_EVERY).await;
+                note_newest_segment();
+            }
+        };
         let state = State {
             scrubber,
             broken: BTreeMap::new(),
@@ -141,8 +163,10 @@ fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
         tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => {}
             () = state.run() => {}
+            () = noting => {}
         }
     });
+    note_newest_segment();
 }
 
 struct State {

@@ -38,6 +38,7 @@ use crate::addresses::peers_file::Peer;
 use crate::config::NodeConfig;
 use crate::context::bulk_identity;
 use crate::disk::damage::LogHealth;
+use crate::disk::newest_segment::forget_newest_segment;
 use crate::errors::StartError;
 use crate::metrics::Counter;
 use crate::start::open::{VOTE_IN_DOUBT, check_certificate, load_tls, log_options, reset_key};
@@ -201,6 +202,8 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         let disk = RealDisk::open(&self.config.data_dir);
         blocking(|| graven_snapshot::move_above(&disk, kept, CUT_CHECKPOINTS))
             .map_err(|cause| mending(self.config, cause))?;
+
+        blocking(|| forget_newest_segment(&self.config.data_dir)).map_err(|cause| mending(self.config, cause))?;
 
         // Truncates the damaged tail, which may have held acknowledged entries. `cut_tail`
         // leaves a marker file that keeps this node from voting until the node has those

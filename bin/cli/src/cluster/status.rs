@@ -214,7 +214,7 @@ fn standing(node: &NodeStatus, cluster: &ClusterStatus) -> Option<String> {
     match Standing::of(node, cluster) {
         Standing::NoMember => {
             let next = if node.reachable {
-                "stop it if it was removed, else `graven member add` adds it"
+                "stop it if it was removed, else `graven member add` or `replace` adds it"
             } else {
                 "if it was removed, take it out of the endpoints of the client's file"
             };

@@ -123,10 +123,7 @@ impl Init {
         }
 
         let source = source.map_or("the defaults".to_owned(), |file| format!("from {file}"));
-        note(
-            global,
-            format_args!("its settings are {source}; add what was changed on the hosts, such as [bucket] or data_dir"),
-        );
+        note(global, format_args!("its settings are {source}; add what was changed on the hosts, such as [bucket]"));
         if !members.is_empty() {
             note(global, format_args!("apart from --set, its retention is that of the running {}", members.join(", ")));
         }

@@ -34,10 +34,12 @@ pub(crate) struct Denied {
 }
 
 impl User {
-    /// The owner of `dir`, if this process is root and the owner is not.
-    pub(crate) fn owner_for_root(dir: &Path) -> Option<User> {
-        let found = fs::metadata(dir).ok().filter(|found| geteuid().is_root() && found.uid() != 0)?;
-        Some(User::Other { uid: found.uid(), gid: found.gid() })
+    /// The node's user as its files show it, if this process is root and that user is not.
+    pub(crate) fn owner_for_root(config: &NodeConfig) -> Option<User> {
+        let places = [Some(config.data_dir.as_path()), config.file.parent()];
+        let mut found = places.into_iter().flatten().filter_map(|dir| fs::metadata(dir).ok());
+        let owned = found.find(|found| found.uid() != 0).filter(|_| geteuid().is_root())?;
+        Some(User::Other { uid: owned.uid(), gid: owned.gid() })
     }
 
     /// Checks the files that a node needs in order to start.
@@ -55,10 +57,18 @@ impl User {
 
     /// Checks that a data directory and its files may be read and written.
     pub(crate) fn check_data(self, dir: &Path) -> Option<Denied> {
-        let read_write = Access::READ_OK | Access::WRITE_OK;
-        let blocked = self.blocked(dir, read_write | Access::EXEC_OK).or_else(|| {
+        self.check_directory(dir, Access::READ_OK | Access::WRITE_OK)
+    }
+
+    /// Checks that a data directory and its files may be read.
+    pub(crate) fn check_readable(self, dir: &Path) -> Option<Denied> {
+        self.check_directory(dir, Access::READ_OK)
+    }
+
+    fn check_directory(self, dir: &Path, access: Access) -> Option<Denied> {
+        let blocked = self.blocked(dir, access | Access::EXEC_OK).or_else(|| {
             let entries = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
-            entries.filter(|path| path.is_file() && self.is_denied(path, read_write)).min()
+            entries.filter(|path| path.is_file() && self.is_denied(path, access)).min()
         })?;
         self.describe(&blocked, blocked.starts_with(dir).then_some(dir))
     }

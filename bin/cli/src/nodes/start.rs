@@ -12,7 +12,7 @@ use graven_node::start::daemon::{DaemonError, Options};
 use graven_node::{Fatal, StartError};
 use graven_replica::Alarm;
 use graven_snapshot::RELEASED_FILE;
-use graven_wal::{OpenError, RealDisk, change_identity};
+use graven_wal::OpenError;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::prelude::*;
 
@@ -23,6 +23,7 @@ use crate::Global;
 use crate::context::{in_use, node_config, quoted};
 use crate::error::{CliResult, ErrorCode, Failure, line_of};
 use crate::records::append::input::raise_open_files_limit;
+use crate::recovery::recover::interrupted_recovery;
 
 /// Run one node in the foreground
 #[derive(Debug, Args)]
@@ -65,11 +66,9 @@ impl Start {
 
         // Checks for an interrupted `graven recover` before loading the certificates, because the
         // recovery may have replaced only some of the certificates.
-        if matches!(change_identity::pending(&RealDisk::open(&config.data_dir)), Ok(Some(_))) {
-            let again = format!("graven recover --config {} --accept-data-loss", quoted(&self.config));
+        if let Some(remedy) = interrupted_recovery(&config) {
             let dir = config.data_dir.display();
-            let options = "with --keep-tokens and --authority if it had them";
-            return Err(Failure::config(format!("{dir}: a recovery was interrupted; run `{again}` again, {options}")));
+            return Err(Failure::config(format!("{dir}: a recovery was interrupted; {remedy}")));
         }
 
         let replacement = Replacement::of(&config);
@@ -264,8 +263,9 @@ fn log_failure(error: &OpenError, config: &NodeConfig, replacement: &Replacement
         // The cause may be a wrong certificate: an external CA also signs for other clusters, so
         // another cluster's certificate passes the earlier checks.
         OpenError::WrongCluster { .. } => {
-            let first = "first make sure that tls.certificate is for this cluster and node";
-            replacement.of_missing(format!("{dir}: {error}; {first}, and if not, {}", credentials::reissue(config)))
+            let first = "make sure that tls.certificate is for this cluster and node";
+            let reissue = credentials::reissue(config);
+            replacement.of_missing(format!("{dir}: {error}; {MIXED_UP}; {first}, and if not, {reissue}"))
         }
         OpenError::Locked { pid } => in_use(data_dir, *pid, "this node runs already"),
         OpenError::Config { .. }
@@ -288,6 +288,10 @@ fn log_failure(error: &OpenError, config: &NodeConfig, replacement: &Replacement
         }),
     }
 }
+
+/// The remedy for a data directory with another node's files.
+pub(crate) const MIXED_UP: &str = "if the files of two nodes were mixed up, put them back, or move a single foreign \
+     segment away so that the node fetches it";
 
 const SERVICE_WRITES: &str = "for the service, which may write only in the node's directory and below /var/log, add the directory to \
      ReadWritePaths (`systemctl edit graven@NAME`)";

@@ -10,7 +10,7 @@ use graven_node::init::recover::{RecoverError, RecoveredCluster, Survivor};
 use graven_node::init::survivor::Tokens;
 use graven_node::init::survivor_archive::archive_lacks;
 use graven_node::init::{cold_copy, recover};
-use graven_wal::{OpenError, RealDisk};
+use graven_wal::{OpenError, RealDisk, change_identity};
 use serde_json::{Value, json};
 
 use crate::Global;
@@ -124,6 +124,13 @@ impl Recover {
         );
         Ok(())
     }
+}
+
+/// How to complete the recovery of this node, if one was interrupted.
+pub(crate) fn interrupted_recovery(config: &NodeConfig) -> Option<String> {
+    change_identity::pending(&RealDisk::open(&config.data_dir)).ok()??;
+    let again = format!("graven recover --config {} --accept-data-loss", quoted(&config.file));
+    Some(format!("run `{again}` again, with --keep-tokens and --authority if it had them"))
 }
 
 fn mark_cold_copy(config: &NodeConfig, tokens: Tokens, global: &Global) -> CliResult {

@@ -145,7 +145,7 @@ pub(super) struct FileFacts {
     /// The reason why the node must not start even if its log is undamaged; `None` if there is no
     /// such reason.
     pub(super) barred: Option<StartBlocker>,
-    /// A file that the owner of the data directory may not use, although this process may.
+    /// A file that the node's user may not use, although this process may.
     pub(super) denied_to_owner: Option<Denied>,
     /// The number of open files of the node's process, and its limit. `None` for a stopped node.
     pub(super) open_files: Option<Usage>,
@@ -199,6 +199,10 @@ pub(super) enum LogCondition {
     Newer(String),
     /// Reading the data directory failed with an I/O error.
     Unreadable(String),
+    /// `graven recover` has begun to change the node's files, and must be completed.
+    InterruptedRecovery {
+        remedy: String,
+    },
     /// This process may not use the node's files.
     Denied(Denied),
 }

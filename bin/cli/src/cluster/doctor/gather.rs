@@ -33,6 +33,7 @@ use crate::context::{block_on, client_config, node_config, quoted};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::nodes::credentials;
 use crate::nodes::permissions::User;
+use crate::recovery::recover::interrupted_recovery;
 use crate::recovery::wal::damage::{CheckError, Flaw, check};
 
 pub(super) fn cluster(global: &Global) -> CliResult<Facts> {
@@ -171,7 +172,7 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
         },
         certificate: certificate_of(&config),
         barred: if is_readable { barred(&config) } else { None },
-        denied_to_owner: User::owner_for_root(&config.data_dir).and_then(|owner| owner.check_data(&config.data_dir)),
+        denied_to_owner: User::owner_for_root(&config).and_then(|owner| owner.check_node(&config)),
         log,
         open_files,
     };
@@ -203,7 +204,21 @@ fn certificate_of(config: &NodeConfig) -> CertificateState {
 
 fn log_of(config: &NodeConfig) -> LogCondition {
     let dir = &config.data_dir;
-    let checked = match check(|| RealDisk::open(dir)) {
+    if let Some(remedy) = interrupted_recovery(config) {
+        return LogCondition::InterruptedRecovery { remedy };
+    }
+
+    let checked = check(dir, || RealDisk::open(dir));
+    let is_running = matches!(checked, Err(CheckError::Log(OpenError::Locked { .. })));
+    let is_whole = checked.as_ref().is_ok_and(|checked| checked.flaws.is_empty());
+    if !is_running
+        && !is_whole
+        && let Some(denied) = User::ThisProcess.check_readable(dir)
+    {
+        return LogCondition::Denied(denied);
+    }
+
+    let checked = match checked {
         Ok(checked) => checked,
         Err(CheckError::Log(OpenError::Locked { .. })) => return LogCondition::Running,
         Err(CheckError::Log(

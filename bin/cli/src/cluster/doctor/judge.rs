@@ -248,7 +248,7 @@ impl Findings {
 }
 
 /// Tells the user how to install a new node certificate.
-const COPY_CERTIFICATE: &str = "copy the new node.key and then node.crt to the node's directory; it loads them without a restart (docs/install/certificates.md)";
+const COPY_CERTIFICATE: &str = "copy the new node.key and then node.crt to the node's directory, and `chown` them to its user; it loads them without a restart (docs/install/certificates.md)";
 const DAY_SECONDS: i64 = 86_400;
 /// A certificate is reported at most this many days before it expires.
 const NEAR_DAYS: i64 = 30;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use graven_frame::Kind;
+use graven_node::internals::{NEWEST_SEGMENT_FILE, find_lost_segment};
 use graven_replica::LogOffset;
 use graven_replica::disk::proven_release::{LogExtent, proven_release};
 use graven_replica::disk::restore::origin;
@@ -74,6 +75,8 @@ pub(crate) enum Flaw {
     /// Damage in the file `released`, which records the log's deleted prefix in two copies.
     /// `blocks` is the number of damaged copies.
     Released { blocks: usize },
+    /// The log ends before the entry that the file `newest-segment` names. The text says so.
+    LostSegment(String),
     /// Damage in the file `recovering`, which records that the log has lost its tail.
     Marker,
     /// A damaged snapshot, of an application or of the embedded state machine.
@@ -127,6 +130,7 @@ impl std::fmt::Display for Flaw {
             }
             Flaw::Released { blocks: 1 } => f.write_str("one of the two records in the file `released` is damaged"),
             Flaw::Released { .. } => f.write_str("both records in the file `released` are damaged"),
+            Flaw::LostSegment(what) => f.write_str(what),
             Flaw::Marker => write!(f, "{}", MarkerError::Damaged),
             Flaw::Snapshot { file, chunk: Some(chunk), flaw } => {
                 write!(f, "{file} bytes {}..{}: {flaw}", chunk.from, chunk.to)
@@ -152,6 +156,7 @@ impl Flaw {
             | Flaw::Archive { file }
             | Flaw::MissingArchive { file } => Some(file),
             Flaw::Released { .. } => Some("released"),
+            Flaw::LostSegment(_) => Some(NEWEST_SEGMENT_FILE),
             Flaw::Marker => Some("recovering"),
         }
     }
@@ -164,11 +169,11 @@ impl Flaw {
                 "`graven start` sets the damaged checkpoint aside and starts without it".to_owned()
             }
             Flaw::Checkpoint { .. } | Flaw::Headless { .. } => {
-                "`graven start` fetches what is missing from the other nodes; a single node is created again from a backup with `graven restore`"
+                "`graven start` fetches what is missing from the other nodes, or says why it cannot; a single node is created again from a backup with `graven restore`"
                     .to_owned()
             }
             Flaw::Misplaced { why: Misplaced::Foreign, file } => format!("move {file} away"),
-            Flaw::Misplaced { .. } => {
+            Flaw::Misplaced { .. } | Flaw::LostSegment(_) => {
                 "restore the missing files, or replace this node with `graven member replace`".to_owned()
             }
             Flaw::Marker => "`graven start` prints the commands that put a new node in its place".to_owned(),
@@ -195,7 +200,7 @@ pub(crate) fn next_step(dir: &Path) -> String {
         return format!("restore the journal from a copy, or see what `graven wal repair {}` can keep", dir.display());
     }
     format!(
-        "`graven start` fetches what is missing from the other nodes; a single node cuts its log before the damage with `graven wal repair --accept-data-loss {}`",
+        "`graven start` fetches what is missing from the other nodes, or says why it cannot; a single node cuts its log before the damage with `graven wal repair --accept-data-loss {}`",
         dir.display()
     )
 }
@@ -205,12 +210,12 @@ fn is_journal(disk: &impl Disk) -> bool {
     inspect::identity(disk).is_ok_and(|identity| identity.is_journal())
 }
 
-/// Reads the whole directory without changing it. `open` opens the directory, once for each pass
+/// Reads the whole directory `dir` without changing it. `open` opens it, once for each pass
 /// over the log.
 ///
 /// # Errors
 /// [`CheckError`]. If damage was found before the error, the damage is returned instead.
-pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError> {
+pub(crate) fn check<D: Disk>(dir: &Path, open: impl Fn() -> D) -> Result<Checked, CheckError> {
     let disk = open();
     let origin = origin(&disk);
     let (log, cause) = match inspect::verify(&disk) {
@@ -233,6 +238,10 @@ pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError
     let mut checked = Checked { log, snapshots: 0, flaws: Vec::new() };
     let files_checked = checked.check_files(&disk, begins.into_iter().chain(due).min().unwrap_or(0), cause.is_none());
     drop(disk);
+
+    let whole_log = checked.log.as_ref().filter(|_| cause.is_none());
+    let lost = whole_log.and_then(|log| find_lost_segment(dir, &log.identity, log.tail.index));
+    checked.flaws.extend(lost.map(Flaw::LostSegment));
 
     if let Some(cause) = cause {
         // `inspect::verify` stopped at the first damage. A second pass finds all damaged ranges.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use graven_node::internals::forget_newest_segment;
 use graven_replica::disk::restore::CUT_CHECKPOINTS;
 use graven_wal::inspect::{self, EntryInfo, Inspection, SegmentInfo, SegmentState};
 use graven_wal::repair::Hole;
@@ -108,7 +109,14 @@ fn inspect(dir: &Path, entries: bool, global: &Global) -> CliResult {
 }
 
 fn verify(dir: &Path, global: &Global) -> CliResult {
-    let checked = check(|| ReadOnlyDisk::open(dir, global)).map_err(|error| unread(&error, dir))?;
+    let checked = check(dir, || ReadOnlyDisk::open(dir, global));
+    if !checked.as_ref().is_ok_and(|checked| checked.flaws.is_empty())
+        && let Some(denied) = User::ThisProcess.check_readable(dir)
+    {
+        return Err(denied.failure("the files cannot be verified"));
+    }
+
+    let checked = checked.map_err(|error| unread(&error, dir))?;
     if let Some(found) = &checked.log {
         show(found, global)?;
     }
@@ -237,6 +245,10 @@ fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
         let aside = plan.quarantine.clone().unwrap_or_else(|| CUT_CHECKPOINTS.to_owned());
         graven_snapshot::move_above(&RealDisk::open(dir), last, &aside)
             .map_err(|error| Failure::internal(format!("{}: {error}", dir.display())))?;
+    }
+
+    if accept_data_loss {
+        forget_newest_segment(dir).map_err(|error| Failure::io(format_args!("change {}", dir.display()), &error))?;
     }
 
     out::print_result(global, &plan_json(&plan), || plan_text(&plan))?;

@@ -22,6 +22,7 @@ use graven_node::internals::{
     CERTIFICATE_AUTHORITY, OLD_AUTHORITY_CLIENTS, OLD_AUTHORITY_CONNECTIONS, TRUSTED_AUTHORITIES, replace_users_file,
 };
 use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
+use graven_wal::owner::Owner;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -136,6 +137,9 @@ impl Replace {
             let _nodes = running::confirmed_nodes(&self.dir, &first, global)?;
             let staging = self.fresh_dir("second.new")?;
             first.successor(root.as_ref()).and_then(|second| second.save(&staging)).map_err(Failure::usage)?;
+            if let Some(owner) = Owner::of(&self.ca()) {
+                owner.give_tree(&staging);
+            }
             written(
                 &staging,
                 sync(&staging).and_then(|()| fs::rename(&staging, self.second())).and_then(|()| sync(&self.ca())),
@@ -249,10 +253,11 @@ impl Replace {
         if second.authority().is_none() {
             self.check_level(global).await?;
         }
-        let client = match second.authority().filter(|_| self.has_lost_admin(global)) {
-            Some(authority) => self.connect_as_new_admin(authority, global).await?,
-            None => self.connect(global).await?,
-        };
+        if let Some(authority) = second.authority().filter(|_| self.has_lost_admin(global)) {
+            return self.switch_after_loss(&second, authority, global).await;
+        }
+
+        let client = self.connect(global).await?;
         let members = client.members().await?.members;
         let probed = self.probe(&client, &members, &second, Expected::Trusts).await?;
         if !probed.refused.is_empty() {
@@ -268,12 +273,16 @@ impl Replace {
 
         self.mark(Replacement::SWITCHED)?;
         self.reissue_own()?;
+        let names = Vec::from_iter(members.into_iter().map(|member| member.name));
+        self.report_switch(&second, &names, &probed.silent, global)
+    }
 
+    fn report_switch(&self, second: &Signer, members: &[String], silent: &[String], global: &Global) -> CliResult {
         let dir = quoted(&self.dir);
-        let renew = |member: &MemberEntry| match second.authority() {
-            Some(_) => format!("   graven certs renew {} --dir {dir}\n", member.name),
+        let renew = |name: &String| match second.authority() {
+            Some(_) => format!("   graven certs renew {name} --dir {dir}\n"),
             None => {
-                let request = quoted(&self.dir.join(&member.name).join("node.csr"));
+                let request = quoted(&self.dir.join(name).join("node.csr"));
                 format!("   have {request} signed, and save the chain as node.crt beside it\n")
             }
         };
@@ -292,7 +301,7 @@ impl Replace {
         );
         report(
             global,
-            json!({"stage": "switched", "unreachable": probed.silent}),
+            json!({"stage": "switched", "unreachable": silent}),
             "the second authority signs from now on",
             &next,
         )
@@ -450,23 +459,47 @@ impl Replace {
         !files.iter().chain(&global.client).any(|file| file.exists())
     }
 
-    /// Creates the admin's files with a certificate of `authority`, and connects once a node has
-    /// loaded that authority.
-    async fn connect_as_new_admin(&self, authority: &Authority, global: &Global) -> CliResult<Client> {
-        let endpoints = Cluster { dir: self.dir.clone(), request: false }.endpoints()?;
+    /// Switches in a directory that was made again, and creates the admin's files. That needs no
+    /// member's consent: the first authority cannot sign anyway, and the nodes may be down until
+    /// they get new certificates.
+    async fn switch_after_loss(&self, second: &Signer, authority: &Authority, global: &Global) -> CliResult {
+        let cluster = Cluster { dir: self.dir.clone(), request: false };
+        let endpoints = cluster.endpoints()?;
+        self.mark(Replacement::SWITCHED)?;
+
         let issued = authority.issue_client("admin", Role::Admin).map_err(Failure::usage)?;
         replace(&issued, &self.dir.join("client.crt"), &self.dir.join("client.key"))?;
         let file = self.dir.join("client.toml");
         written(&file, replace_users_file(&file, client_toml(&endpoints).as_bytes(), 0o644))?;
 
+        let names = Vec::from_iter(cluster.nodes().into_iter().map(|config| config.name));
+        let silent = self.await_new_admin(&names, global).await;
+        for name in &silent {
+            out::note(
+                global,
+                format_args!(
+                    "{name} does not accept the new admin yet; it needs the new ca.crt, and a valid certificate"
+                ),
+            );
+        }
+        self.report_switch(second, &names, &silent, global)
+    }
+
+    /// Gives the nodes time to load the second authority. Returns those that still do not answer
+    /// the admin.
+    async fn await_new_admin(&self, names: &[String], global: &Global) -> Vec<String> {
+        let own_file = Global { client: None, timeout: PROBE_TIMEOUT, ..global.clone() };
         let deadline = Instant::now() + RELOAD_WAIT;
         loop {
-            match self.connect(&Global { client: None, ..global.clone() }).await {
-                Err(Failure::Error(error)) if error.code == ErrorCode::Unauthenticated && Instant::now() < deadline => {
-                    tokio::time::sleep(PROBE_PAUSE).await
-                }
-                connected => return connected,
+            let mut silent = names.to_vec();
+            if let Ok(client) = self.connect(&own_file).await {
+                let nodes = client.status().await.nodes;
+                silent.retain(|name| !nodes.iter().any(|node| node.name == *name && node.reachable));
             }
+            if silent.is_empty() || Instant::now() >= deadline {
+                return silent;
+            }
+            tokio::time::sleep(PROBE_PAUSE).await;
         }
     }
 

@@ -20,6 +20,7 @@ use graven_node::certificate::advertised;
 use graven_node::config::{NodeConfig, split_address};
 use graven_node::init::{NewNode, node_validity};
 use graven_node::internals::{ADVERTISED, replace_users_file};
+use graven_wal::owner::Owner;
 use graven_wal::{RealDisk, inspect};
 use serde_json::json;
 
@@ -296,6 +297,9 @@ impl Cluster {
         let text = client_toml(&endpoints);
         let written = fs::write(home.join("ca.crt"), signer.trusted_pem()).and_then(|()| fs::write(&file, text));
         written.map_err(|error| Failure::usage(format!("cannot write into {shown}: {error}")))?;
+        if let Some(owner) = Owner::of(&self.dir) {
+            owner.give_tree(&home);
+        }
         print_files(kind, &made, Some(&file), global)
     }
 

@@ -49,7 +49,11 @@ pub(crate) fn confirmed_nodes(dir: &Path, signer: &Signer, global: &Global) -> C
         }
         // Other tools may manage the root of an outside authority on the hosts.
         Some(false) => out::warn(format_args!("{outdated}; copy no ca.crt from there")),
-        None => out::note(global, format_args!("no running node has confirmed the authority in {dir}")),
+        None => {
+            let next = "if the cluster runs, make sure that this is its present directory, and not one from before a \
+                        `recover` or `restore`";
+            out::note(global, format_args!("no running node has confirmed the authority in {dir}; {next}"));
+        }
     }
     Ok(answers)
 }

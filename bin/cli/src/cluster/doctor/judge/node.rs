@@ -6,6 +6,7 @@ use graven_node::internals::RECENT_ELECTIONS;
 use super::super::facts::{CertificateState, Damaged, FileFacts, LogCondition, NodeFacts, StartBlocker};
 use super::{Findings, Growth, Level};
 use crate::cluster::status::number_of;
+use crate::nodes::start::MIXED_UP;
 use crate::out::human_size;
 
 pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Findings) {
@@ -78,6 +79,8 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Findings) 
     let renew = format!("make a new one with `graven certs renew {name} --dir DIR`");
     match &files.certificate {
         CertificateState::Usable => {}
+        // The recovery replaces the certificates too.
+        _ if matches!(files.log, LogCondition::InterruptedRecovery { .. }) => {}
         CertificateState::Incomplete(what) => {
             found.add(Level::Warning, "certificate", node, what, super::COPY_CERTIFICATE)
         }
@@ -132,11 +135,15 @@ fn judge_log(files: &FileFacts, found: &mut Findings) {
             }
         }
         LogCondition::NotOurs(what) => {
-            found.add(Level::Error, "data_directory", node, format!("{}: {what}", files.data_dir), start);
+            let advice = format!("check that its disk is mounted, and {MIXED_UP}; if its data is lost, {start}");
+            found.add(Level::Error, "data_directory", node, format!("{}: {what}", files.data_dir), advice);
         }
         LogCondition::Newer(what) => {
             let what = format!("{}: {what}", files.data_dir);
             found.add(Level::Error, "newer_format", node, what, "start it with the newer graven");
+        }
+        LogCondition::InterruptedRecovery { remedy } => {
+            found.add(Level::Error, "unreadable", node, "a recovery was interrupted", remedy);
         }
         LogCondition::Denied(denied) => found.add(Level::Error, "unreadable", node, &denied.what, &denied.advice),
         LogCondition::Unreadable(what) => {
