@@ -5,7 +5,7 @@ use std::ops::Range;
 use graven_wal::inspect::{self, EntryInfo};
 use graven_wal::salvage::{Consent, salvage};
 use graven_wal::sim::SimDisk;
-use graven_wal::{Journal, JournalError, Options};
+use graven_wal::{Disk as _, Journal, JournalError, Options};
 
 use crate::common::{Random, options};
 use crate::for_seeds;
@@ -78,6 +78,33 @@ fn a_lost_header_block_costs_neither_items_nor_the_identity() {
     disk.full(None);
     salvage(&disk, Consent::AcceptDataLoss).expect("salvages");
     assert_eq!(open().expect("opens").get(0).expect("reads"), "kept");
+}
+
+#[test]
+fn an_empty_journal_keeps_its_numbers_without_its_state() {
+    let disk = SimDisk::new(1);
+    open(&disk).reset(1000).expect("resets");
+    disk.remove("journal").expect("removed");
+
+    salvage(&disk, Consent::AcceptDataLoss).expect("salvages");
+
+    assert_eq!(open(&disk).range(), 1000..1000);
+}
+
+#[test]
+fn the_plan_names_the_loss_of_a_newest_segment_whose_items_it_cannot_count() {
+    let running = SimDisk::new(1);
+    let journal = open(&running);
+    for fill in 0..40 {
+        journal.append([fill; 1000]).expect("appends");
+    }
+    let disk = running.copy();
+    let newest = inspect::entries(&disk).expect("lists").flatten().last().expect("an entry");
+    disk.remove(&file_of(&newest)).expect("removed");
+
+    let reason = salvage(&disk, Consent::DryRun).expect("plans").reason.expect("damaged");
+
+    assert!(reason.contains("are lost with the newest segment"), "{reason}");
 }
 
 /// An intact journal after a close or a crash.
@@ -179,6 +206,15 @@ impl Stored {
         let context = format!("{place:?} left {found:?} of {:?}: {report:?}", self.model);
 
         assert!(!is_harmless || found == self.model, "needless loss: {context}");
+        let spares_later_entries = self.needed.iter().rev().skip(1).all(|entry| !place.touches(entry));
+        if let [last, .., first] = &self.needed[..]
+            && first.header.base_offset < self.model.range().start
+            && last.header.count > 0
+            && spares_later_entries
+            && !may_look_torn
+        {
+            assert_eq!(found.range().end, self.model.range().end, "damage at the front cost later items: {context}");
+        }
         assert!(!is_verified || is_whole(found.range()), "verified: {context}");
         match &report {
             Some(report) => assert!(report.contains(&format!("({:?})", found.range())), "{context}"),
