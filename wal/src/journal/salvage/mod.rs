@@ -15,6 +15,7 @@ use super::batch;
 use super::state::{self, FILE_NAME, State, SyncedLog};
 use crate::error::{Damage, OpenError};
 use crate::format::segment_of;
+use crate::open::recovery::RecordsIn;
 use crate::open::replay::Replay;
 use crate::open::{Surveyed, io_at};
 use crate::reader::view::UNREADABLE;
@@ -57,8 +58,19 @@ pub(crate) fn salvage<D: Disk>(
     };
 
     let metadata = if loaded.state.is_some() { "keeps its metadata" } else { "loses its metadata and its trims" };
+    let has_state = loaded.state.is_some();
     let mut state = loaded.state.unwrap_or_default();
     let mut remains = Remains::find(disk, &surveyed, &state)?;
+    if !has_state && remains.kept.is_empty() {
+        // Only the log still knows which numbers were used.
+        remains.kept = remains.log_begins..remains.log_begins;
+    }
+
+    let newest_written = surveyed.iter().rfind(|file| file.is_own() || file.records != RecordsIn::None);
+    remains.lacks_newest_segment = match (&cut, newest_written) {
+        (Ok((plan, _)), Some(newest)) => plan.cut.is_some_and(|(damaged, _)| damaged.0 > newest.id),
+        (_, newest) => newest.is_none(),
+    };
     // Without a synced end, damage at the end of the log leaves no trace of a truncation.
     remains.may_hide_truncation |= log_damage.is_some() && state.synced == SyncedLog::default();
     let reason = Some(format!("{damage}; {remains}, and {metadata}"));

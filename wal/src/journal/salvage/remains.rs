@@ -3,7 +3,8 @@
 //! The search follows the hash chain backwards, from the end of the log to the front. So it never
 //! needs a trimmed or superseded entry. At a break in the chain it gives up all later items,
 //! because a journal has no holes. If the term changes at a break, the damage may hide a
-//! truncation, and the earlier items may have been removed.
+//! truncation, and the earlier items may have been removed. A break that begins among the trimmed
+//! items leaves no hole, so the later items are kept.
 
 use std::ops::{ControlFlow, Range};
 use std::{fmt, io};
@@ -32,6 +33,10 @@ pub(super) struct Remains {
     /// The index of the log's last entry before the damage, as far as the files show it.
     pub(super) known_last_index: u64,
     pub(super) may_hide_truncation: bool,
+    /// Whether the newest segment is gone, which may have held items after `known`.
+    pub(super) lacks_newest_segment: bool,
+    /// The number of the first item in the oldest link that was found.
+    pub(super) log_begins: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -107,12 +112,14 @@ impl Search<'_> {
 
     fn accept(&mut self, link: Link) -> ControlFlow<()> {
         let end = link.end();
+        self.remains.log_begins = link.first_item();
         match self.successor.replace(link) {
             None => {
                 self.remains.known.end = self.within_intent(end.next_offset);
                 self.remains.known_last_index = end.index;
             }
             Some(successor) if successor.follows(end) => {}
+            Some(_) if self.begins_among_trimmed(end.next_offset) => return ControlFlow::Break(()),
             Some(successor) => {
                 self.give_up_from(successor.first_item());
                 self.remains.may_hide_truncation |= successor.end().term != end.term;
@@ -121,6 +128,7 @@ impl Search<'_> {
 
         match link {
             Link::Entry(header, place) => self.maybe_keep(header, place),
+            Link::DamagedEntry(header) if self.begins_among_trimmed(header.base_offset) => {}
             Link::DamagedEntry(header) => self.give_up_from(header.base_offset),
             Link::Tail(_) | Link::Reset(_) => {}
         }
@@ -141,6 +149,11 @@ impl Search<'_> {
 
         self.remains.kept.start = header.base_offset.max(self.state.front);
         self.remains.entries.push(place);
+    }
+
+    /// Whether damage from the item `number` on begins before the front, and has kept items after it.
+    fn begins_among_trimmed(&self, number: u64) -> bool {
+        number < self.state.front && self.remains.last_entry.is_some()
     }
 
     fn give_up_from(&mut self, number: u64) {
@@ -236,6 +249,9 @@ impl fmt::Display for Remains {
             if !missing.is_empty() {
                 write!(f, "the items {missing:?} cannot be kept; ")?;
             }
+        }
+        if self.lacks_newest_segment {
+            write!(f, "any items from {} on are lost with the newest segment; ", self.known.end)?;
         }
         if self.may_hide_truncation && !self.kept.is_empty() {
             write!(f, "the damage may hide a truncation, so removed items may come back; ")?;

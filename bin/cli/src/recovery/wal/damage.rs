@@ -206,7 +206,7 @@ pub(crate) fn next_step(dir: &Path) -> String {
 }
 
 /// Whether the directory holds a program's journal, which has none of a node's other files.
-fn is_journal(disk: &impl Disk) -> bool {
+pub(super) fn is_journal(disk: &impl Disk) -> bool {
     inspect::identity(disk).is_ok_and(|identity| identity.is_journal())
 }
 

@@ -251,7 +251,7 @@ fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
         forget_newest_segment(dir).map_err(|error| Failure::io(format_args!("change {}", dir.display()), &error))?;
     }
 
-    out::print_result(global, &plan_json(&plan), || plan_text(&plan))?;
+    out::print_result(global, &plan_json(&plan), || plan_text(&plan, dir))?;
     match &plan.reason {
         Some(reason) if !plan.done => {
             let next = "`graven wal repair --accept-data-loss` carries out the listed steps and deletes no byte";
@@ -278,16 +278,25 @@ fn plan_json(plan: &SalvagePlan) -> Value {
     })
 }
 
-fn plan_text(plan: &SalvagePlan) -> String {
+/// The file that only the directory of a journal has.
+const JOURNAL_FILE: &str = "journal";
+
+fn plan_text(plan: &SalvagePlan, dir: &Path) -> String {
     let range = |range: Option<(u64, u64)>| {
         range.map_or_else(|| "no entries".to_owned(), |(first, last)| format!("entries {first}..{last}"))
     };
-    if plan.reason.is_none() {
+    let Some(reason) = &plan.reason else {
         return format!("nothing to repair: {} are undamaged\n", range(plan.keeps));
-    }
+    };
 
     let mut text = format!("{}:\n", if plan.done { "repaired" } else { "a repair has these steps" });
-    text.push_str(&format!("  keep {}\n  lose {}\n", range(plan.keeps), range(plan.loses)));
+    // A journal's reason counts items, and its user knows no entries.
+    let is_journal = dir.join(JOURNAL_FILE).exists() || damage::is_journal(&RealDisk::open(dir));
+    if is_journal {
+        text.extend(reason.split("; ").map(|part| format!("  {part}\n")));
+    } else {
+        text.push_str(&format!("  keep {}\n  lose {}\n", range(plan.keeps), range(plan.loses)));
+    }
     if let Some((segment, from)) = plan.cut {
         text.push_str(&format!("  cut segment {segment} at byte {from}\n"));
     }
@@ -297,7 +306,9 @@ fn plan_text(plan: &SalvagePlan) -> String {
     if let Some(quarantine) = &plan.quarantine {
         text.push_str(&format!("  keep what is cut and moved in {quarantine}\n"));
     }
-    text.push_str(&format!("  keep term {}, {}\n", plan.hard_state.term, vote(plan.hard_state.vote)));
+    if !is_journal {
+        text.push_str(&format!("  keep term {}, {}\n", plan.hard_state.term, vote(plan.hard_state.vote)));
+    }
     text
 }
 
