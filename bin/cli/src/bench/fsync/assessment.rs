@@ -16,7 +16,7 @@ const STANDARD_ERRORS: f64 = 2.5;
 /// Fewer syncs say nothing about their variation.
 const MIN_SYNCS: u64 = 3;
 /// The rate has fallen if it ends below this fraction of an earlier rate.
-const FALLEN: f64 = 0.75;
+pub(super) const FALLEN: f64 = 0.75;
 
 /// The syncs of group commit with one number of writers.
 #[derive(Debug, Clone, Copy)]
@@ -81,7 +81,7 @@ impl Assessment {
         Assessment {
             syncs: total.syncs,
             time: total.time,
-            longest_sync: all().map(|figures| figures.latencies.quantile(1.0)).fold(longest_of_groups, Duration::max),
+            longest_sync: all().map(|figures| figures.sync_times.quantile(1.0)).fold(longest_of_groups, Duration::max),
             longest_wait,
             fall,
             is_too_short_for_tables: !(is_verdict_sound

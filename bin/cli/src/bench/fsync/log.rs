@@ -1,7 +1,9 @@
 //! The part of the fsync benchmark that measures graven's own write-ahead log. Each batch is
 //! appended as one log entry and then synced.
 
+use std::cell::Cell;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use graven_frame::{Body, GROUP_HEADER_BYTES, GroupBuilder, GroupHeaderSpec, RECORD_HEADER_BYTES};
 use graven_wal::{AppendError, CreateError, Options, PrepareState, RealDisk, SyncMethod, Wal};
@@ -19,6 +21,25 @@ pub(super) struct LogTarget {
     /// The bytes that were appended since old segments were last released.
     unreleased_bytes: u64,
     stop: Stop,
+}
+
+thread_local! {
+    /// The syncs of the write that this thread has begun last.
+    static SYNCS: Cell<Option<Syncs>> = const { Cell::new(None) };
+}
+
+#[derive(Clone, Copy)]
+struct Syncs {
+    /// When the write began, or its last sync ended.
+    since: Instant,
+    longest: Option<Duration>,
+}
+
+fn on_sync() {
+    if let Some(Syncs { since, longest }) = SYNCS.get() {
+        let now = Instant::now();
+        SYNCS.set(Some(Syncs { since: now, longest: longest.max(Some(now - since)) }));
+    }
 }
 
 /// The log's sync setting that corresponds to `method`. `None` for msync, which the log does not
@@ -46,6 +67,7 @@ impl LogTarget {
             Err(error) => return Err(failure(&error)),
         }
         let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| failure(&error))?;
+        graven_wal::watch_syncs(on_sync);
         let stop = stop.clone();
         let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, segment_bytes, unreleased_bytes: 0, stop };
 
@@ -93,12 +115,18 @@ impl Target for LogTarget {
     }
 
     fn write_synced(&mut self) -> CliResult {
+        SYNCS.set(Some(Syncs { since: Instant::now(), longest: None }));
+
         // A log that gets no rest recycles its segments between two writes, as a busy node does.
         if self.unreleased_bytes >= self.segment_bytes {
             self.release()?;
         }
         self.append()?;
         self.wal.sync_data().map_err(append_failure)
+    }
+
+    fn longest_sync(&self) -> Option<Duration> {
+        SYNCS.get()?.longest
     }
 
     /// Deletes or recycles old segments and zero-fills the spare segments, as an idle node does.

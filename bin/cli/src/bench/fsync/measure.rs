@@ -42,6 +42,11 @@ pub(super) trait Target {
 
     fn write_synced(&mut self) -> CliResult;
 
+    /// The longest sync of the last write, if that took several.
+    fn longest_sync(&self) -> Option<Duration> {
+        None
+    }
+
     /// Does housekeeping between two turns, outside the measured time.
     fn rest(&mut self) -> CliResult;
 
@@ -77,6 +82,8 @@ const SLICES: u32 = 20;
 #[derive(Clone)]
 pub(super) struct Figures {
     pub(super) latencies: Latencies,
+    /// The longest sync of each write. A write that begins a segment takes several.
+    pub(super) sync_times: Latencies,
     slices: Vec<Work>,
     /// The sum of the squares of all latencies in seconds.
     sum_of_squares: f64,
@@ -84,11 +91,17 @@ pub(super) struct Figures {
 
 impl Figures {
     pub(super) fn new() -> CliResult<Figures> {
-        Ok(Figures { latencies: Latencies::new()?, slices: Vec::new(), sum_of_squares: 0.0 })
+        Ok(Figures {
+            latencies: Latencies::new()?,
+            sync_times: Latencies::new()?,
+            slices: Vec::new(),
+            sum_of_squares: 0.0,
+        })
     }
 
     pub(super) fn add(&mut self, other: &Figures) {
         self.latencies.add(&other.latencies);
+        self.sync_times.add(&other.sync_times);
         self.slices.extend(&other.slices);
         self.sum_of_squares += other.sum_of_squares;
     }
@@ -155,6 +168,7 @@ impl Figures {
             target.write_synced()?;
             let took = target.now() - begin;
             self.latencies.record(took);
+            self.sync_times.record(target.longest_sync().unwrap_or(took));
             self.sum_of_squares += took.as_secs_f64().powi(2);
             spent += took;
             done += 1;

@@ -16,7 +16,7 @@ use clap::Args;
 use graven_net::task;
 use graven_wal::{Disk, RealDisk, SyncMethod};
 
-use self::assessment::{Assessment, is_steady};
+use self::assessment::{Assessment, FALLEN, is_steady};
 use self::group_commit::GroupCommit;
 use self::log::LogTarget;
 use self::measure::{Figures, Stop, Target, interrupted};
@@ -64,7 +64,7 @@ pub(super) struct Fsync {
     #[arg(long)]
     full: bool,
     /// Measure N writers at the same time, each with its own file and thread; pwrite+fdatasync on
-    /// zero-filled files, raw only
+    /// zero-filled files, raw only. The rates are those of one writer
     #[arg(long, value_name = "N", conflicts_with = "full", value_parser = clap::value_parser!(u32).range(1..=64))]
     writers: Option<u32>,
     /// The total size of the raw files that are measured together
@@ -100,6 +100,8 @@ const PROBE: Duration = Duration::from_millis(250);
 /// The default log's segments stay this many times larger. The verdict rests on that log, and each
 /// new segment costs it a sync.
 const DEFAULT_SEGMENT_FACTOR: u64 = 4;
+/// The longest time for which `--writers` measures the smallest batch once more at its end.
+const REPEAT_MAX: Duration = Duration::from_secs(5);
 const TOO_SHORT: &str = "the run was too short for a disk this uneven: rates in the tables may be off by more than a fifth; \
                          --full or --writers with more --seconds measures for longer";
 
@@ -414,28 +416,48 @@ impl Session {
 
         let mut rows = Vec::new();
         for batch_bytes in BATCHES {
-            let work = |file: &mut RawFile| {
-                let mut figures = Figures::new()?;
-                file.begin(batch_bytes)?;
-                figures.run(file, self.each, &self.stop)?;
-                Ok(figures)
-            };
-            let all: Vec<CliResult<Figures>> = std::thread::scope(|scope| {
-                let threads: Vec<_> = files.iter_mut().map(|file| scope.spawn(|| work(file))).collect();
-                let ended = |_| Err(Failure::internal("the thread of a writer panicked"));
-                threads.into_iter().map(|thread| thread.join().unwrap_or_else(ended)).collect()
-            });
-            let mut figures = Figures::new()?;
-            for of_one in all {
-                let of_one = of_one?;
-                if !is_steady(&of_one) {
-                    self.warn(TOO_SHORT.to_owned());
-                }
-                figures.add(&of_one);
-            }
+            let figures = self.write_together(&mut files, batch_bytes, self.each)?;
             rows.push(Row { method, prepared, batch_bytes, figures });
         }
+
+        // Without this repetition, a disk that begins to throttle would look slow for large batches.
+        let first = rows[0].figures.syncs_per_second();
+        let again = self.write_together(&mut files, BATCHES[0], self.each.min(REPEAT_MAX))?.syncs_per_second();
+        if again < FALLEN * first {
+            self.warn(format!(
+                "the rate of the smallest batch fell during the run, from {first:.0} to {again:.0} syncs a second: \
+                 the disk began to throttle, or other load began"
+            ));
+        }
+        if writers > 1 {
+            self.warn(format!("the rates are those of one writer; the disk does {writers} times as much"));
+        }
         Ok(rows)
+    }
+
+    /// Writes to each file on a thread of its own, and pools the results.
+    fn write_together(&mut self, files: &mut [RawFile], batch_bytes: usize, time: Duration) -> CliResult<Figures> {
+        let work = |file: &mut RawFile| {
+            let mut figures = Figures::new()?;
+            file.begin(batch_bytes)?;
+            figures.run(file, time, &self.stop)?;
+            Ok(figures)
+        };
+        let all: Vec<CliResult<Figures>> = std::thread::scope(|scope| {
+            let threads: Vec<_> = files.iter_mut().map(|file| scope.spawn(|| work(file))).collect();
+            let ended = |_| Err(Failure::internal("the thread of a writer panicked"));
+            threads.into_iter().map(|thread| thread.join().unwrap_or_else(ended)).collect()
+        });
+
+        let mut figures = Figures::new()?;
+        for of_one in all {
+            let of_one = of_one?;
+            if !is_steady(&of_one) && time == self.each {
+                self.warn(TOO_SHORT.to_owned());
+            }
+            figures.add(&of_one);
+        }
+        Ok(figures)
     }
 
     /// Warns if the sync rate at 4 KiB is higher than a real disk can reach.

@@ -21,6 +21,8 @@ const FAILOVER_SYNCS: u32 = 10;
 const FAILOVER_BASE: Duration = Duration::from_secs(2);
 /// A p99 above this is slow even for a rotating disk, and people notice it in each request.
 const SLOW_P99: Duration = Duration::from_millis(100);
+/// With fewer samples, a p99 may miss syncs that are slow several times in a hundred.
+const P99_SAMPLES_MIN: u64 = 200;
 
 /// What the log with the default method achieved while it wrote alone.
 #[derive(Debug, Clone)]
@@ -44,13 +46,25 @@ pub(super) enum Grade {
 impl Suitability {
     /// Returns `None` unless `series` has results of the default log.
     pub(super) fn of(series: &[Series], run: Assessment) -> Option<Suitability> {
-        let single = series.first()?.alone.as_ref()?;
+        let smallest = series.first()?;
+        let single = smallest.alone.as_ref()?;
         let bulk = series.last()?;
+
+        // On a slow disk, one log has too few syncs for a p99. Those of the turns may be from
+        // before a throttle began, so they count only if they make it worse.
+        let mut with_turns = single.sync_times.clone();
+        for turns in &smallest.turns {
+            with_turns.add(&turns.sync_times);
+        }
+        let is_worse =
+            single.sync_times.count() < P99_SAMPLES_MIN && with_turns.quantile(0.99) > single.sync_times.quantile(0.99);
+        let sync_times = if is_worse { &with_turns } else { &single.sync_times };
+
         Some(Suitability {
             appends_per_second: single.syncs_per_second(),
             bulk_mb_per_second: bulk.alone.as_ref()?.syncs_per_second() * bulk.batch_bytes as f64 / 1e6,
-            p99: single.latencies.quantile(0.99),
-            p99_samples: single.latencies.count(),
+            p99: sync_times.quantile(0.99),
+            p99_samples: sync_times.count(),
             run,
         })
     }
@@ -115,6 +129,10 @@ impl Suitability {
             ),
             self.effect_of_longest_sync().to_owned(),
         ]);
+        if self.p99_samples < P99_SAMPLES_MIN {
+            lines
+                .push("So few syncs can miss slow ones, and the true p99 may be higher; --full takes more.".to_owned());
+        }
         lines
     }
 
