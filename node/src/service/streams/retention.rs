@@ -250,10 +250,14 @@ async fn finds_dead_records(context: &NodeContext, front: LogOffset) -> Result<b
     while at < end {
         let mut feed = NodeFeed::new(&context.log, &context.storage, at, Some(end));
         let FeedItem::Frames(frames) = feed.next(1).await else { break };
-        let (mut appends, _) = appends_in(&frames, at)?;
-        appends.truncate(1);
-        if !appends.is_empty() && report(&context.log, move |tables| first_needed(tables, appends)).await?.is_none() {
-            return Ok(true);
+        if let Some(mut sample) = appends_in(&frames, at)?.0.into_iter().next() {
+            if let Some((_, offsets)) = &mut sample.stream {
+                offsets.start = offsets.start.saturating_add(at.since(sample.offset));
+                offsets.end = offsets.start.saturating_add(1);
+            }
+            if report(&context.log, move |tables| first_needed(tables, vec![sample])).await?.is_none() {
+                return Ok(true);
+            }
         }
         at += step;
     }
