@@ -206,13 +206,7 @@ impl Stored {
         let context = format!("{place:?} left {found:?} of {:?}: {report:?}", self.model);
 
         assert!(!is_harmless || found == self.model, "needless loss: {context}");
-        let spares_later_entries = self.needed.iter().rev().skip(1).all(|entry| !place.touches(entry));
-        if let [last, .., first] = &self.needed[..]
-            && first.header.base_offset < self.model.range().start
-            && last.header.count > 0
-            && spares_later_entries
-            && !may_look_torn
-        {
+        if !may_look_torn && self.touches_only_the_front(place) {
             assert_eq!(found.range().end, self.model.range().end, "damage at the front cost later items: {context}");
         }
         assert!(!is_verified || is_whole(found.range()), "verified: {context}");
@@ -228,6 +222,19 @@ impl Stored {
 
         journal.close().expect("closes");
         assert_eq!(inspect::verify(disk).expect("verifies").damage, [], "{context}");
+    }
+
+    /// Whether the damage spares all kept entries but the first, which also has trimmed items. An
+    /// earlier truncation does not count, because damage there may hide it.
+    fn touches_only_the_front(&self, place: &Place) -> bool {
+        let [last, .., first] = &self.needed[..] else { return false };
+        let entries = inspect::entries(&self.disk).expect("lists").flatten();
+        let mut earlier = entries.take_while(|entry| entry.header != first.header);
+
+        first.header.base_offset < self.model.range().start
+            && last.header.count > 0
+            && self.needed.iter().rev().skip(1).all(|entry| !place.touches(entry))
+            && earlier.all(|entry| entry.header.term == first.header.term)
     }
 
     fn check_reads(&self, journal: &Journal<SimDisk>, place: &Place) {
