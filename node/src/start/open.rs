@@ -62,8 +62,9 @@ pub(crate) fn open_log(
         Wal::open(disk, log_options(config, tls)).map_err(|source| StartError::Log { dir: dir.clone(), source })?;
 
     if let Some(lost) = find_lost_segment(&dir, &recovered.identity, recovered.last_index) {
-        let next = "put its own segment back; a node without peers accepts the loss with `graven wal repair --accept-data-loss`";
-        return Err(StartError::InDoubt { dir, why: format!("{lost}; {next}") });
+        let alone = "a node without peers accepts the loss with `graven wal repair --accept-data-loss`";
+        let why = format!("{lost}; put its own segment back if you have it; {alone}");
+        return Err(StartError::InDoubt { dir, why });
     }
 
     let report = &recovered.report;

@@ -405,8 +405,10 @@ impl Replace {
         // A node that already has a certificate from the new CA would become unreachable once that
         // CA is removed.
         let homes = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        let is_of_second =
-            |home: &PathBuf| home.join("node.crt").exists() && !is_signed(&home.join("node.crt"), &self.ca());
+        let is_of_second = |home: &PathBuf| {
+            let certificate = home.join("node.crt");
+            is_signed(&certificate, &self.second()) && !is_signed(&certificate, &self.ca())
+        };
         let mut nodes: Vec<String> = homes.filter(is_of_second).map(|home| quoted(&home)).collect();
         // Cancelling returns to the old CA, so the admin needs a certificate from the old CA. If
         // that CA is external, this command cannot issue one, and the user must renew the
