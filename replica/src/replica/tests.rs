@@ -1,46 +1,45 @@
 //! Entries that reach the log without the validation that would have stopped them.
 
+use graven_frame::FrameError;
+use graven_raft::Entry;
 use graven_wal::sim::SimDisk;
 
 use super::*;
 use crate::testing::{START, TestNode};
 
-/// The indexes of the entries for which `replica` has raised the alarm.
-fn not_applied(replica: &mut Replica) -> Vec<Index> {
-    let index_of = |effect| if let Effect::NotApplied(alarm) = effect { Some(alarm.index) } else { None };
-    std::iter::from_fn(|| replica.poll()).filter_map(index_of).collect()
-}
-
-#[test]
-fn a_leader_raises_an_alarm_for_its_own_entry_that_it_cannot_apply() {
-    for kind in [Kind::RESERVE_COMMAND, Kind::Membership] {
-        let mut node = TestNode::start(&SimDisk::new(1), 1, START);
-        let index = node.replica.propose(START, ControlEntry::new(kind, vec![0xff; 3])).expect("it leads");
-        assert!(not_applied(&mut node.replica).contains(&index), "{kind:?}");
-    }
-}
-
-#[test]
-fn a_follower_raises_an_alarm_for_an_entry_that_its_sessions_cannot_take() {
-    let mut node = TestNode::start(&SimDisk::new(1), 3, START);
-    let replica = &mut node.replica;
+/// Gives a follower an entry of `kind` with a malformed body. Returns the causes of its alarms.
+fn alarms_for_malformed(kind: Kind) -> Vec<FrameError> {
+    let mut replica = TestNode::start(&SimDisk::new(1), 3, START).replica;
     let last = replica.ctx.log.last();
-    let term = Term(last.term + 1);
-    let index = last.index.next();
+    let prev = LogId { term: Term(last.term), index: last.index };
+    let id = LogId { term: Term(last.term + 1), index: last.index.next() };
 
     let body = Body::from_chunks(vec![vec![0xff; 3].into()]);
     let crc = body.crc();
-    let spec =
-        HeaderSpec { kind: Kind::Session, term: term.0, index: index.0, base_offset: 0, count: 0, timestamp_ms: 1 };
+    let spec = HeaderSpec { kind, term: id.term.0, index: id.index.0, base_offset: 0, count: 0, timestamp_ms: 1 };
     let frame = Frame::seal(spec, last.chain, body, crc);
 
-    let entry =
-        graven_raft::Entry { id: LogId { term, index }, meta: entry_meta(Kind::Session, frame.encoded_len(), None) };
-    let prev = LogId { term: Term(last.term), index: last.index };
-    let head = AppendHead { term, prev, prev_chain: 0, commit: Index::ZERO, request: 1, epoch: 0 };
+    // The Raft core never sees the body, so it accepts the entry as a no-op.
+    let entry = Entry { id, meta: entry_meta(Kind::Noop, frame.encoded_len(), None) };
+    let head = AppendHead { term: id.term, prev, prev_chain: 0, commit: Index::ZERO, request: 1, epoch: 0 };
     replica.stash = vec![frame].into();
     replica.ctx.core.receive_append(START.tick, NodeId(2), head, vec![entry]);
     replica.settle(START);
 
-    assert!(not_applied(replica).contains(&index));
+    let cause_of = |effect| match effect {
+        Effect::NotApplied(alarm) if alarm.index == id.index => Some(alarm.cause),
+        _ => None,
+    };
+    std::iter::from_fn(|| replica.poll()).filter_map(cause_of).collect()
+}
+
+#[test]
+fn an_entry_that_sessions_tables_or_members_cannot_take_raises_an_alarm() {
+    for (kind, expected) in
+        [(Kind::Session, "session entry"), (Kind::RESERVE_COMMAND, "control entry"), (Kind::Membership, "membership")]
+    {
+        let causes = alarms_for_malformed(kind);
+        let is_expected = |cause: &FrameError| matches!(cause, FrameError::Malformed { what, .. } if *what == expected);
+        assert!(causes.iter().any(is_expected), "{kind:?}: {causes:?}");
+    }
 }

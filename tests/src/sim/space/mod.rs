@@ -9,6 +9,7 @@
 
 mod loads;
 
+use graven_replica::features::staged::Refusal;
 use graven_replica::space::Measurement;
 use graven_replica::{Answer, Now, Rejection, Replica, RequestId};
 
@@ -201,6 +202,7 @@ fn is_transient(rejection: &Rejection) -> bool {
         | Rejection::LostLeadership { .. }
         | Rejection::Transferring
         | Rejection::KeyShareUsed { .. }
+        | Rejection::Transaction(Refusal::Busy | Refusal::Rebalanced)
         | Rejection::DiskFull => true,
         Rejection::Failed(failure) => failure.code == graven_protocol::ErrorCode::Unavailable,
         _ => false,
