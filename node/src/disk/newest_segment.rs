@@ -4,8 +4,8 @@
 //! was sealed. Another node's file of that name may be such a spare, so one wrong copy would take
 //! acknowledged entries and votes without a trace. This file names an entry of the newest segment.
 //!
-//! The entry is committed and durable before it is noted, so the file needs no sync: a power failure
-//! leaves it true or unreadable. An unreadable file is ignored, and so is another log's.
+//! The entry is committed and durable before it is noted, so the file needs no sync: a power
+//! failure leaves it true or unreadable. An unreadable file is ignored, and so is another log's.
 
 use std::path::Path;
 use std::{fs, io};

@@ -418,8 +418,8 @@ pub fn newest_place(home: &Path) -> Option<PathBuf> {
     places(home).into_iter().max_by_key(|(number, _)| *number).map(|(_, path)| path)
 }
 
-/// Copies a file with its permissions to a new one, and syncs the copy. The caller must sync the target
-/// directory.
+/// Copies a file with its permissions to a new one, and syncs the copy. The caller must sync the
+/// target directory.
 fn copy(from: &Path, to: &Path) -> Result<(), InitError> {
     let mut source = fs::File::open(from).map_err(InitError::io("copy", from))?;
     let mut write = || {

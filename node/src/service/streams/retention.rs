@@ -213,8 +213,8 @@ fn first_needed(tables: &TableView, appends: Vec<Append>) -> Option<Append> {
 }
 
 /// Describes the oldest record that is still needed, to explain why the log is not trimmed further.
-/// Returns `None` if there is nothing to explain: that record is archived, or hardly any records after
-/// it were dropped or trimmed, so no disk space waits to be freed.
+/// Returns `None` if there is nothing to explain: that record is archived, or hardly any records
+/// after it were dropped or trimmed, so no disk space waits to be freed.
 pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, Failure> {
     let Some(Append { offset, timestamp_ms, stream }) = stored(&context.streams).append.clone() else {
         return Ok(None);

@@ -151,7 +151,8 @@ impl Search<'_> {
         self.remains.entries.push(place);
     }
 
-    /// Whether damage from the item `number` on begins before the front, and has kept items after it.
+    /// Whether damage from the item `number` on begins before the front, and has kept items after
+    /// it.
     fn begins_among_trimmed(&self, number: u64) -> bool {
         number < self.state.front && self.remains.last_entry.is_some()
     }

@@ -420,7 +420,8 @@ impl Session {
             rows.push(Row { method, prepared, batch_bytes, figures });
         }
 
-        // Without this repetition, a disk that begins to throttle would look slow for large batches.
+        // Without this repetition, a disk that begins to throttle would look slow for large
+        // batches.
         let first = rows[0].figures.syncs_per_second();
         let again = self.write_together(&mut files, BATCHES[0], self.each.min(REPEAT_MAX))?.syncs_per_second();
         if again < FALLEN * first {
