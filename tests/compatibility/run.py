@@ -19,7 +19,13 @@ RUSTDOC = "-Zunstable-options --output-format=json --document-private-items --do
 
 def releases() -> list[str]:
     """The commits that the changelog names, the newest first."""
-    return re.findall(r"(?m)^Commit `(\w+)`", (ROOT / "CHANGELOG.md").read_text())
+    sections = re.findall(r"(?m)^## (.+)\n+(?:Commit `(\w+)`)?", (ROOT / "CHANGELOG.md").read_text())
+
+    # The first section is unreleased, or the release in preparation, which cannot name its own commit.
+    for version, commit in sections[1:]:
+        if not commit:
+            sys.exit(f"CHANGELOG.md: the section {version} must begin with: Commit `HASH`.")
+    return [commit for _, commit in sections if commit]
 
 
 def check_out(commit: str, home: Path) -> Path:
