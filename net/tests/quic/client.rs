@@ -652,11 +652,11 @@ async fn status_includes_members_that_are_not_configured() {
     // These nodes refuse requests for named values, as version 0.1.0 does. Their status is complete
     // without them.
     assert_eq!(client.node_values("n2").await.unwrap_err().code(), ErrorCode::Usage);
-    let member = || (NodeStatus::MEMBER.to_owned(), Some(NodeValue::Flag(true)));
-    assert!(
-        status.nodes[..2].iter().all(|node| node.more == [member()].into()),
-        "only the client's own values are expected"
-    );
+    for node in &status.nodes[..2] {
+        let member = (NodeStatus::MEMBER.to_owned(), Some(NodeValue::Flag(true)));
+        let member_id = (NodeStatus::MEMBER_ID.to_owned(), node.id.map(NodeValue::Number));
+        assert_eq!(node.more, [member, member_id].into(), "only the client's own values are expected");
+    }
     let reason = status.nodes[2].more[NodeStatus::UNREACHABLE_REASON].as_ref();
     assert!(matches!(reason, Some(NodeValue::Text(reason)) if reason.starts_with("node n3 ")), "{reason:?}");
     assert_eq!(client.node_stats("n2").await.unwrap().frames, 0);
