@@ -147,6 +147,26 @@ fn a_node_waits_for_a_candidate_with_a_longer_log_whose_term_has_begun() {
     assert_eq!(core.role(), Role::PreCandidate);
 }
 
+/// The candidate asks once more, begins its term, and its disk hangs.
+#[test]
+fn a_voter_does_not_wait_twice_for_one_request_of_its_candidate() {
+    let mut core = core_of(3, &[1], hard(1));
+    core.receive(Tick(1), n(2), Message::Vote { term: Term(2), last: id(2, 1), transfer: false });
+    let outputs = drain(&mut core);
+    sync(&mut core, Tick(2), &outputs);
+    core.receive(Tick(3), n(2), Message::PreVote { term: Term(2), campaign: Term(3), last: id(2, 1) });
+
+    let waited = Tick(5 * SECOND);
+    core.tick(waited);
+    assert_eq!(core.role(), Role::PreCandidate);
+    core.receive(waited, n(3), Message::PreVoteReply { term: Term(3), campaign: Term(3), granted: false });
+    let outputs = drain(&mut core);
+    sync(&mut core, waited, &outputs);
+
+    core.tick(Tick(6 * SECOND));
+    assert_eq!((core.role(), core.term()), (Role::PreCandidate, Term(3)));
+}
+
 #[test]
 fn a_voter_stands_by_its_live_candidate_for_a_while_except_against_a_longer_log() {
     let mut core = core_of(5, &[1], hard(1));
