@@ -54,6 +54,8 @@ impl Ballot {
 pub(crate) struct Rival {
     /// The term for which a node with a longer log than this node's has last asked for pre-votes.
     campaign: Term,
+    /// The time of that request.
+    asked_at: Tick,
     /// The last entry of the candidate that has this node's vote in the current term, once that
     /// candidate is known to lack other votes.
     chosen_last: Option<LogId>,
@@ -63,9 +65,12 @@ pub(crate) struct Rival {
 
 impl Rival {
     /// Waits for the rival's request for votes, if `term` is the one that it has asked for.
+    ///
+    /// The wait counts from the rival's last pre-vote, because its sync began then. So a node that
+    /// has stood by that candidate already does not wait a second time.
     pub(crate) fn on_term(&mut self, now: Tick, term: Term) {
         self.chosen_last = None;
-        self.awaited_until = if term == self.campaign { now.after(RIVAL_WAIT_US) } else { now };
+        self.awaited_until = if term == self.campaign { self.asked_at.after(RIVAL_WAIT_US) } else { now };
     }
 
     /// Whether this node waits for its candidate, whose log is at least as up to date as `last`.
@@ -174,6 +179,7 @@ impl Core {
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, campaign: Term, last: LogId) {
         if last > self.log.last_id() {
             self.rival.campaign = campaign;
+            self.rival.asked_at = self.now;
         }
 
         let is_chosen = self.hard.vote == Some(from) && campaign == self.hard.term.next();
