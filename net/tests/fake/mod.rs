@@ -309,7 +309,7 @@ impl Node {
     fn report(&self, world: &World, leads: bool) -> NodeReport {
         let address = world.addresses[&self.name].to_string();
         let status = NodeStatus {
-            id: Some(1),
+            id: world.addresses.keys().position(|name| *name == self.name).map(|place| place as u64 + 1),
             role: if leads { NodeRole::Leader } else { NodeRole::Follower },
             state: Some(NodeState::Ok),
             term: Some(world.term),
