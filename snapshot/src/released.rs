@@ -40,8 +40,8 @@ pub struct Released {
     pub base: Option<LogBase>,
     /// How many of the file's two copies of the compaction record are damaged.
     pub damaged: usize,
-    /// Whether the file is missing or empty, or both copies are damaged.
-    pub is_lost: bool,
+    /// Whether the file is usable: it exists, is not empty, and has a copy that is not damaged.
+    pub is_usable: bool,
     /// Whether the file's two copies of the compaction record are equal.
     alike: bool,
 }
@@ -53,9 +53,7 @@ pub struct Released {
 /// [`CheckpointError::Io`].
 pub fn released<D: Disk>(disk: &D) -> Result<Released, CheckpointError> {
     let file = match disk.open(NAME, None) {
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
-            return Ok(Released { is_lost: true, ..Released::default() });
-        }
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(Released::default()),
         opened => opened.map_err(failed("open", NAME))?,
     };
 
@@ -70,8 +68,8 @@ pub fn released<D: Disk>(disk: &D) -> Result<Released, CheckpointError> {
 
     let found = blocks.iter().map(|block| block.record()).max_by_key(|found| (found.index, found.base.is_some()));
     let damaged = blocks.iter().filter(|block| **block == Block::Damaged).count();
-    let is_lost = damaged == blocks.len() || file.is_empty().map_err(failed("read", NAME))?;
-    Ok(Released { damaged, is_lost, alike: blocks[0] == blocks[1], ..found.unwrap_or_default() })
+    let is_usable = damaged < blocks.len() && !file.is_empty().map_err(failed("read", NAME))?;
+    Ok(Released { damaged, is_usable, alike: blocks[0] == blocks[1], ..found.unwrap_or_default() })
 }
 
 /// Repairs the file `released`, which records how far the log was compacted. Rewrites both copies

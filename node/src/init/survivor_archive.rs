@@ -33,7 +33,7 @@ pub(super) enum SurvivorArchive {
 /// [`RecoverError`]: the log cannot be opened or read.
 pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>, RecoverError> {
     let released = graven_snapshot::released(disk)?;
-    if !released.is_lost && released.base.map_or(released.index == 0, |base| base.next_offset == 0) {
+    if released.is_usable && released.base.map_or(released.index == 0, |base| base.next_offset == 0) {
         return Ok(None);
     }
 

@@ -45,7 +45,7 @@ pub fn proven_release<D: Disk>(
 
     // An entry's commit is recorded only with later writes, so the trim that freed the segments may
     // look uncommitted. It counts if the file is gone. An intact file would have noted its effect.
-    let last = if released.is_lost { log.last_index } else { log.known_commit.min(log.last_index) };
+    let last = if released.is_usable { log.known_commit.min(log.last_index) } else { log.last_index };
 
     let mut tables = State::decode(&newest.state).ok()?.tables;
     let mut index = newest.base.index;
