@@ -125,6 +125,7 @@ fn a_node_with_another_id_does_not_pass_for_the_member() {
     for (id, advice) in [(0, "stop it"), (7, "graven member replace n3 n3")] {
         let findings = found(|cluster| {
             cluster.status.nodes[2].id = Some(id);
+            cluster.status.nodes[2].trouble = Some(format!("the node that answers has id {id}"));
             cluster.earlier.nodes[2].commit_index = Some(500);
         });
         assert_eq!(one(&findings), (Level::Error, "disowned", Some("n3")));
