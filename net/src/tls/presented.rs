@@ -27,7 +27,7 @@ const READS_MAX: usize = 64;
 pub struct PresentedChain(Vec<CertificateDer<'static>>);
 
 impl PresentedChain {
-    /// Fetches the chain from the node `name` at its `address` for clients. Blocks for up to
+    /// Fetches the certificate chain of the node `name` from its client `address`. Blocks for up to
     /// `timeout` in each step.
     ///
     /// # Errors

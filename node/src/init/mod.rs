@@ -337,7 +337,7 @@ impl NewCluster {
     /// Durably moves the new cluster's files from the staging directory into the cluster's
     /// directory.
     fn put_in_place(&self, staging: &Path, cluster: u128) -> Result<Created, InitError> {
-        // Only the nodes' directories: the authority's key stays with whoever has made it.
+        // Changes the owner of the nodes' directories only. The authority's key keeps its owner.
         for node in &self.nodes {
             give_to_owner(&staging.join(&node.name), &self.dir.join(&node.name));
         }
