@@ -16,6 +16,7 @@ use graven_raft::Index;
 use graven_replica::features::snapshots::table::SnapshotMeta;
 use graven_replica::membership::MemberRole;
 use graven_replica::membership::change::{MemberChange, VOTERS_MAX};
+use graven_wal::Disk;
 
 use crate::check::{Checked, violated};
 use crate::cluster::{Cluster, Event};
@@ -279,11 +280,16 @@ impl Cluster {
         self.leader().map_or(Ok(()), |leader| self.append_from_outside(leader, records(1, 20)).map(drop))
     }
 
-    /// The time after which the leaders outside `majority` that lose large packets have given way.
+    /// The time after which the leaders outside `majority` that have bad links have given way.
     fn links_allowance_us(&self, majority: &Majority) -> u64 {
         let reaches_all = |node: u64| majority.nodes.iter().all(|peer| self.network.connects(node, *peer));
         let lossy = (1..majority.spare).filter(|node| self.network.loses_large_packets(*node));
-        lossy.map(|node| if reaches_all(node) { LINKS_US } else { ALONE_US }).sum()
+        let lossy_us: u64 = lossy.map(|node| if reaches_all(node) { LINKS_US } else { ALONE_US }).sum();
+
+        // Only a disk with a limit can fill up during the wait.
+        let may_fill_up = self.nodes.iter().any(|node| node.disk.free_bytes().is_ok_and(|bytes| bytes < u64::MAX));
+        let is_any_cut_off = !(1..majority.spare).all(reaches_all);
+        lossy_us + if may_fill_up && is_any_cut_off { FULL_DISK_US } else { 0 }
     }
 
     fn commit_limit_us(&self) -> u64 {
@@ -322,6 +328,9 @@ const FAULTS_LINGER_US: u64 = 5_000_000;
 /// When a leader gives way for its links, if it reaches the majority, and if it does not.
 const LINKS_US: u64 = 10_000_000;
 const ALONE_US: u64 = 60_000_000;
+/// When a leader that reaches no quorum with free space has handed over. Its successor may have
+/// the same problem.
+const FULL_DISK_US: u64 = 2 * 60_000_000;
 const TERMS_MAX: u64 = 8;
 /// Together longer than a leader with a slow disk needs to decide on a hand-over.
 const STEADY_SYNCS: u64 = 8;
@@ -385,6 +394,45 @@ mod tests {
             cluster.await_commit(cluster.commit_limit_us())?;
         }
         Ok(())
+    }
+
+    /// Cuts the leader off from all but one node of a healthy majority, and fills the disk of a
+    /// node outside that majority. The leader's only quorum then contains the full disk.
+    fn hide_the_free_space(seed: u64, nodes: u64) -> Checked {
+        let mut cluster = cold_start(seed, nodes)?;
+        // Equal disks, so that nobody hands over for its speed.
+        cluster.nodes.iter_mut().for_each(|node| node.slow_sync_us = 0);
+        cluster.run_for(FAULTS_LINGER_US)?;
+        cluster.await_commit(cluster.commit_limit_us())?;
+
+        let leader = cluster.leader().expect("a commit has a leader");
+        let mut others = Vec::from_iter((1..=nodes).filter(|node| *node != leader));
+        let mut draw = |cluster: &mut Cluster| others.remove(cluster.rng.below(others.len() as u64) as usize);
+        for _ in 0..nodes / 2 {
+            let hidden = draw(&mut cluster);
+            cluster.network.cut(leader, hidden);
+            cluster.network.cut(hidden, leader);
+        }
+
+        let full = if nodes > 3 && cluster.rng.chance(500) { draw(&mut cluster) } else { leader };
+        cluster.fill_disk(full, 0);
+        cluster.finish_within(FAULTS_LINGER_US, "filling a disk", |cluster| {
+            cluster.append_from_outside(leader, records(1, 64 << 10))?;
+            Ok(cluster.replica(full).is_some_and(|replica| replica.view().disk_full))
+        })?;
+
+        cluster.run_for(FAULTS_LINGER_US)?;
+        cluster.await_commit(cluster.commit_limit_us() + FULL_DISK_US)
+    }
+
+    #[test]
+    fn a_majority_with_free_space_commits_although_the_leader_does_not_reach_it() {
+        for seed in 0..if is_long() { 200 } else { 10 } {
+            for nodes in [3, 5] {
+                hide_the_free_space(seed, nodes)
+                    .unwrap_or_else(|cause| panic!("seed {seed}, {nodes} nodes: {cause:?}"));
+            }
+        }
     }
 
     #[test]
