@@ -55,6 +55,12 @@ impl OperatorLog {
         self.write(now, line.to_owned());
     }
 
+    pub(crate) fn note_hidden_room(&mut self, now: Tick) {
+        let line = "this node hands the leadership over, because it reaches no majority with free disk space, and \
+                    another node may reach the voters that do not answer";
+        self.write(now, line.to_owned());
+    }
+
     pub(crate) fn note_lost_checkpoint(&mut self, now: Tick) {
         let line = "a follower needs the checkpoint at which this log begins, and it is lost: this node tries to hand \
                     the leadership over; see \"Lost files\" in docs/operate/operations.md";

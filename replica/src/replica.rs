@@ -95,6 +95,7 @@ impl Replica {
         self.full_followers.on_tick(&mut self.ctx, &mut self.checkpoints, now);
         self.on_tick(now.tick);
         self.watch_space(now.tick);
+        self.maybe_hand_over_for_hidden_room(now.tick);
         self.reports.maybe_send(&mut self.ctx, now);
         self.settle(now);
     }

@@ -166,6 +166,8 @@ pub(crate) struct Account {
     pub(crate) is_starved: bool,
     pub(super) led_since: Option<Tick>,
     pub(super) handing_over: Option<HandOverAttempts>,
+    /// Since when this leader has refused new data that silent voters might have room for.
+    pub(super) needs_silent_since: Option<Tick>,
     /// The log bytes that each caller has used for changes of cursors, groups and locks during the
     /// current second. `rations_second` is the number of that second.
     rations: HashMap<Arc<str>, i64>,

@@ -18,6 +18,7 @@
 //!   `wal/src/space/quota.rs`; `node/src/service/storage/space.rs`.
 
 pub(crate) mod account;
+mod hidden_room;
 pub(crate) mod obligations;
 pub(crate) mod reserve;
 mod watch;

@@ -48,17 +48,22 @@ impl Replica {
     #[must_use]
     pub fn balance(&self) -> Option<Balance> {
         let account = &self.ctx.space;
-        let lacks_room = account.limits.majority.max(account.limits.expected) - account.spent() < account.wanted();
-        let is_full = self.ctx.no_room() == Some(Rejection::DiskFull);
-
         Some(Balance {
             owed_bytes: unsigned(account.obligations.working + account.obligations.checkpoint + account.copies),
             margin_bytes: unsigned(account.obligations.margin),
             room_bytes: unsigned(account.own_room()),
             capacity_bytes: account.capacity?,
-            is_refusing: self.ctx.leads() && (is_full || (account.is_enforced && lacks_room)),
+            is_refusing: self.refuses_new_data(),
             quota: account.disk.quota,
         })
+    }
+
+    /// Whether this node leads, and refuses new data for lack of disk space.
+    pub(super) fn refuses_new_data(&self) -> bool {
+        let account = &self.ctx.space;
+        let lacks_room = account.limits.majority.max(account.limits.expected) - account.spent() < account.wanted();
+        let is_full = self.ctx.no_room() == Some(Rejection::DiskFull);
+        self.ctx.leads() && (is_full || (account.is_enforced && lacks_room))
     }
 
     /// Whether `follower` has reported so little disk space that, as leader, it would have to hand
@@ -198,7 +203,7 @@ impl Replica {
 /// 1/`NEWS_PARTS` of that space.
 const NEWS_PARTS: i64 = 16;
 /// A follower counts as silent after three lost reports.
-const SILENT_US: u64 = 3_500_000;
+pub(super) const SILENT_US: u64 = 3_500_000;
 /// How long a new leader waits for its followers to report their free space. Until then, a request
 /// that does not fit is told to retry, not that the disks are full.
 const FIRST_REPORTS_US: u64 = 1_000_000;
