@@ -345,9 +345,12 @@ mod tests {
             appending
         });
         let ack = |first| Ack { first, last: first, records: 1, term: 1, timestamp: 1 };
-        let outcomes = |results: Vec<Result<Ack, WriteError>>| {
-            Vec::from_iter(results.into_iter().map(|it| it.map(|ack| ack.first).map_err(|error| error.failure.outcome)))
+        let outcome = |result: Result<Ack, WriteError>| match result {
+            Ok(ack) => Ok(ack.first),
+            Err(error) => Err(error.failure.outcome),
         };
+        let outcomes = |results: Vec<_>| Vec::from_iter(results.into_iter().map(outcome));
+
         assert!(sent.answer(5, Err(Rejection::Again)) && sent.answer(2, Ok(ack(20))));
         assert!((&mut whole).now_or_never().is_none());
         assert!(sent.answer(1, Ok(ack(10))) && sent.answer(3, Ok(ack(30))));
