@@ -11,7 +11,7 @@ use graven_protocol::levels::ISOLATION_LEVEL;
 use graven_protocol::work::{ORDERED_LEVEL, Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
 
 use super::order::Order;
-use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue};
+use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue, is_reserved};
 use super::slowest::{check_consumer, inherited_cursors};
 use super::table::{
     Applied, CURSOR_BYTES, CursorBatch, CursorChange, CursorCommand, STREAM_CURSORS_BYTES_MAX, StreamCursors,
@@ -76,7 +76,8 @@ fn validate(name: &str, change: &mut CursorChange) -> Result<(), Rejection> {
     check(change).map_err(|why| Rejection::refused(ErrorCode::Usage, why))
 }
 
-/// Validates the numbers and lengths in a cursor change. Truncates an error text that is too long.
+/// Validates the numbers and lengths in a cursor change. Truncates an error text that is too long,
+/// and quotes a worker's if it is reserved.
 fn check(change: &mut CursorChange) -> Result<(), &'static str> {
     let lease = |ms| if (1000..=HOUR_MS).contains(&ms) { Ok(()) } else { Err("a lease lasts from 1s to 1h") };
     match change {
@@ -97,6 +98,10 @@ fn check(change: &mut CursorChange) -> Result<(), &'static str> {
         CursorChange::Report { report: Report::Extend(ms), .. } => lease(*ms),
         CursorChange::Report { report: Report::Release(ms), .. } if *ms > 24 * HOUR_MS => {
             Err("a delay lasts at most a day")
+        }
+        CursorChange::Report { report: Report::Fail(error), .. } if is_reserved(error) => {
+            *error = format!("\"{error}\"");
+            Ok(())
         }
         CursorChange::Report { report: Report::Fail(error), .. } | CursorChange::Skip { error, .. } => {
             error.truncate((0..=WORK_TEXT_BYTES_MAX).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0));

@@ -43,6 +43,12 @@ const RUNS_ALONE: &str = "the lease ended; this attempt runs alone";
 /// stop a queue for hours.
 const PAUSE_MS_MAX: u64 = 600_000;
 
+/// Whether a queue would take `error` for one of its own states. The checkpoint format has no other
+/// place for those, so a worker's error must never have such a text.
+pub(super) fn is_reserved(error: &str) -> bool {
+    [TRIMMED, WAITS_TO_RUN_ALONE, RUNS_ALONE].contains(&error)
+}
+
 /// A cursor of a stream. Its fields and those of [`Delivery`] are part of the checkpoint format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkQueue {

@@ -10,6 +10,7 @@ use crate::codec::Fields;
 use crate::features::streams::table::StreamCommand;
 use crate::features::transactions::{Step, Transaction};
 use crate::features::work::order::OrderedTake;
+use crate::features::work::queue::TRIMMED;
 use crate::features::work::table::{Applied, CursorChange, CursorCommand, StreamCursors};
 use crate::features::work::topic::TopicChange;
 use crate::offsets::StreamOffset;
@@ -127,6 +128,27 @@ fn a_failing_record_holds_up_only_its_partition_until_it_is_a_dead_letter() {
     assert!(cluster.node.written.is_empty(), "idle workers cause no entries");
     cluster.cursor(1, "billing", CursorChange::Moved(u64::MAX));
     assert_eq!((cluster.available(), cluster.next(1).1), (Some(1), vec![1]));
+}
+
+#[test]
+fn the_text_of_a_workers_error_does_not_change_what_is_delivered() {
+    let deliveries = |error: &str| {
+        let mut cluster = Cluster::with_partitions(1);
+        let mut given = Vec::new();
+        for _ in 0..4 {
+            let (hold, offsets) = cluster.next(1);
+            if offsets == [0] {
+                cluster.report(hold, &[], Report::Fail(error.to_owned()));
+            }
+            given.push(offsets);
+            cluster.node.pass(1000);
+        }
+        given
+    };
+
+    for error in ["bad", TRIMMED, "the lease ended; the next attempt runs alone"] {
+        assert_eq!(deliveries(error), [vec![0], vec![0], vec![], vec![]], "{error}");
+    }
 }
 
 #[test]
