@@ -122,10 +122,11 @@ impl<'a> Deliveries<'a> {
             let builder = self.appends.entry(partition).or_default();
             // Cannot fail: the records were checked when they were scheduled, and one delivery is
             // far below the size limit of an append.
-            let _ = match builder.count() {
+            let pushed = match builder.count() {
                 0 => builder.push(&[&head_of(&self.partitions[partition]), meta].concat(), payload),
                 _ => builder.push(meta, payload),
             };
+            debug_assert!(pushed.is_ok(), "a scheduled record does not fit into its delivery: {pushed:?}");
             added += 1;
         }
         added
