@@ -453,6 +453,13 @@ def archive(cluster: Cluster) -> None:
     doctor.falls_silent("archive_incomplete")
 
 
+def current_level() -> int:
+    """The highest feature level that this checkout knows."""
+    source = (Path(__file__).resolve().parents[2] / "protocol/src/levels.rs").read_text()
+    [level] = re.findall(r"const FEATURE_LEVEL: u32 = (\d+);", source)
+    return int(level)
+
+
 def upgrade(cluster: Cluster) -> None:
     if not (released := os.environ.get("GRAVEN_RELEASED")):
         raise Skipped("GRAVEN_RELEASED does not name the program of an earlier release")
@@ -460,6 +467,7 @@ def upgrade(cluster: Cluster) -> None:
     cluster.program = Path(released)
     cluster.launch()
     old_version = cluster.version()
+    old_level = cluster.status()["nodes"][0]["feature_level"]
     cluster.program = current
     new_version = cluster.version()
     doctor = Doctor(cluster)
@@ -468,14 +476,21 @@ def upgrade(cluster: Cluster) -> None:
 
     cluster.restart("n2")
     cluster.restart("n3")
-    doctor.finds("feature_level", "n1 does not know")
+    has_new_level = current_level() > old_level
+    if has_new_level:
+        doctor.finds("feature_level", "n1 does not know")
+    else:
+        doctor.is_silent("feature_level")
+
     # The two programs have one version number until the next release is prepared.
     if old_version == new_version:
         doctor.is_silent("versions")
     else:
         doctor.finds("versions", re.escape(f"{old_version} on n1, {new_version} on n2"))
+
     cluster.kill("n1")
-    doctor.finds("feature_level", "not every node")
+    if has_new_level:
+        doctor.finds("feature_level", "not every node")
 
     cluster.start("n1")
     wait_for("the upgrade", lambda: cluster.run("member finish-upgrade").returncode == 0)
