@@ -1,6 +1,9 @@
 //! Following the log as server-sent events.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use super::{Follower, curl, has_curl};
+use crate::backup::rfc3339;
 use crate::common::{Dev, PATIENCE, wait_for};
 
 #[test]
@@ -96,6 +99,30 @@ fn followers_get_an_event_for_trimmed_records() {
     assert_eq!((done.status, done.body.as_str()), (204, ""), "a browser does not reconnect after a 204");
     let some = curl(&[&dev.url(1, "/v1/log?live=sse&until=4&count=1")]).expect(200).body;
     assert!(some.starts_with("retry: 1000\n\nid: 2\ndata: {") && some.trim_end().lines().count() == 4, "{some}");
+}
+
+#[test]
+fn a_follower_until_a_time_ends_then_although_it_got_no_record() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "chat"]).expect(0);
+    dev.run_with(&["append", "--stream", "chat"], b"before\n").expect(0);
+
+    for source in ["", "&stream=chat", "&prefix=ch"] {
+        // A request that arrives after its time gets 204, and is repeated.
+        let events = wait_for("a read that begins in time", || {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+            let until = rfc3339(now.as_millis() as u64 + 2000);
+            let url = dev.url(1, &format!("/v1/log?live=sse&from=end&until=@{until}{source}"));
+            Some(curl(&[&url, "--limit-rate", "10k"])).filter(|reply| reply.status != 204)
+        });
+
+        let body = events.expect(200).body;
+        let ids = body.lines().filter(|line| line.starts_with("id:")).count();
+        assert!((1..=2).contains(&ids) && !body.contains("data:"), "{ids} events from {source:?}");
+    }
 }
 
 /// The id of the next event without data. Browsers store such ids too, and send the last one when
