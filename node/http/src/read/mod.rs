@@ -550,10 +550,11 @@ impl RangeBody {
 
     /// An event that moves the reader to the end, if a live read has ended without progress. The
     /// last offsets may belong to no record of the read, and the reader would reconnect for ever.
+    /// Only the first call returns it.
     fn last_event(&mut self) -> Option<Bytes> {
         let has_advanced = self.has_id && self.position.next > self.from;
         let is_needed = matches!(self.format, Format::Events(_)) && !has_advanced;
-        self.position.next = self.limits.until.filter(|_| is_needed)?;
+        self.position.next = self.limits.until.take_if(|_| is_needed)?;
         self.has_id = true;
         Some(self.position.event().into())
     }
