@@ -391,7 +391,7 @@ mod slow {
             assert_eq!(wait_for_exit(&mut hanging, 2 * PATIENCE).code(), Some(3));
             let mut words = String::new();
             std::io::Read::read_to_string(hanging.stderr.as_mut().expect("piped"), &mut words).expect("UTF-8");
-            assert!(words.lines().count() == 1 && words.contains("stopped coming"), "{words}");
+            assert!(words.lines().count() == 1 && words.contains("no byte of the snapshot came"), "{words}");
             wait_for("nothing to be left", || files(&dev, "n1").is_empty().then_some(()));
         }
         dev.kill("n1");

@@ -291,7 +291,7 @@ fn a_node_whose_disk_hangs_for_a_minute_ends() {
     assert!(bare.path(1, "graven.pid").exists(), "its removal hung too");
     let complaints = bare.complaints(1);
     assert_eq!(complaints.len(), 1, "{complaints:?}");
-    assert!(complaints[0].contains("hangs"), "{complaints:?}");
+    assert!(complaints[0].contains("pending for half a minute"), "{complaints:?}");
     let count = feeding.end();
     bare.start(1, &[]);
     assert_eq!(bare.wait_for_equal_offsets(), count as u64);

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use graven_test_support::{is_long, skipped_as_long};
 
-use crate::common::finish;
+use crate::common::{PATIENCE, finish_within};
 use crate::operations_page::Terminal;
 use crate::readme::blocks;
 
@@ -55,7 +55,9 @@ fn the_page_for_rust_after_that_for_the_shell() {
     for _ in 0..2 {
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args(["run", "-q", "--", "../graven-dev/client.toml"]).current_dir(home.join("orders"));
-        let done = finish(cargo.env("CARGO_TARGET_DIR", home.join("target")), b"").expect(0);
+        cargo.env("CARGO_TARGET_DIR", home.join("target"));
+        // The first run compiles all dependencies, beside other tests.
+        let done = finish_within(&mut cargo, b"", 5 * PATIENCE).expect(0);
         assert_eq!(done.text(), blocks(RUST, "text")[0]);
     }
 }

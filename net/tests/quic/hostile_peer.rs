@@ -121,8 +121,12 @@ async fn malformed_hellos_are_refused() {
         connection.close(0_u32.into(), b"");
     }
     println!("{refused} refused, welcome with changes at {welcome:?} of {}", good.len());
-    // Boot number, feature level and address may have any value. The other fields are checked.
-    assert!(refused > 10 && welcome.iter().all(|at| *at > 40), "{welcome:?}");
+
+    // These fields may have any value, and the others are checked.
+    let (newest_version, boot, feature_level, address) = (10..12, 38, 40, 42..);
+    let is_free =
+        |at: &usize| newest_version.contains(at) || [boot, feature_level].contains(at) || address.contains(at);
+    assert!(refused > 10 && welcome.iter().all(is_free), "{welcome:?}");
     drop(node);
     reading.abort();
 }
