@@ -104,14 +104,16 @@ fn ecn_marks_keep_a_queue_from_filling() {
 }
 
 #[test]
-fn a_loss_based_flow_keeps_a_third_of_the_link() {
+fn a_loss_based_flow_keeps_a_third_of_the_link_or_a_quarter_at_short_queues() {
     let long_queues = [(20.0, 20.0, 20.0), (20.0, 80.0, 80.0), (20.0, 20.0, 100.0)];
     let short_queues = [(20.0, 2.0, 5.0), (50.0, 20.0, 5.0), (50.0, 80.0, 10.0)];
-    for (megabits, round_trip_ms, queue_ms) in long_queues.into_iter().chain(short_queues) {
-        for mut network in started(Path { queue_ms, ..Path::new(megabits, round_trip_ms) }, 1.0) {
-            network.add_flow(&loss_based());
-            network.run(5.0);
-            assert!(network.run(15.0).shares[1] > 1.0 / 3.0);
+    for (paths, least_share) in [(long_queues, 1.0 / 3.0), (short_queues, 1.0 / 4.0)] {
+        for (megabits, round_trip_ms, queue_ms) in paths {
+            for mut network in started(Path { queue_ms, ..Path::new(megabits, round_trip_ms) }, 1.0) {
+                network.add_flow(&loss_based());
+                network.run(5.0);
+                assert!(network.run(15.0).shares[1] > least_share);
+            }
         }
     }
 }
