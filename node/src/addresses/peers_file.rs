@@ -106,6 +106,14 @@ pub(crate) fn others(members: &Members, id: u64) -> Vec<Peer> {
     members.present().filter(|member| member.id != id).map(peer).collect()
 }
 
+/// Like [`others`], but the leader comes first. Only the leader has a new file, and each node that
+/// is asked before it costs round trips, or a timeout if it is down.
+pub(crate) fn others_from_leader(members: &Members, id: u64, leader: Option<NodeId>) -> Vec<Peer> {
+    let mut peers = others(members, id);
+    peers.sort_by_key(|peer| Some(NodeId(peer.id)) != leader);
+    peers
+}
+
 /// Converts the current members to the roster that the peer transport uses.
 pub(crate) fn roster_of(members: &Members) -> Roster {
     let entry = |member: &Member| {

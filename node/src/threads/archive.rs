@@ -514,10 +514,9 @@ impl Pace for Nodes<'_> {
 impl Peers for Nodes<'_> {
     fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>> {
         let wanted = ArchiveRange { serial: file.serial, crc: file.crc, from: range.start, to: range.end };
-        let mut peers = peers_file::others(&self.context.log.members.borrow(), self.context.local.identity.node);
-        // Ask the leader first, because the leader creates new archive files.
         let leader = self.context.log.view.borrow().leader;
-        peers.sort_by_key(|peer| leader.is_none_or(|leader| leader.0 != peer.id));
+        let me = self.context.local.identity.node;
+        let peers = peers_file::others_from_leader(&self.context.log.members.borrow(), me, leader);
         peers.iter().find_map(|peer| self.fetch_from(peer, wanted).filter(|bytes| crc32fast::hash(bytes) == crc))
     }
 }

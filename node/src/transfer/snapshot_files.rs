@@ -137,9 +137,10 @@ fn is_named(names: &SnapshotCatalogue, id: u64) -> bool {
 }
 
 async fn fetch(log: &ReplicatedLog, storage: &Storage, name: String, snapshot: SnapshotMeta) -> Result<(), NotFetched> {
-    let members = log.members.clone();
-    let me = log.local.identity.node;
-    let peers = move || peers_file::others(&members.borrow(), me);
+    let peers = || {
+        let leader = log.view.borrow().leader;
+        peers_file::others_from_leader(&log.members.borrow(), log.local.identity.node, leader)
+    };
     let fits = move |found: &Info| {
         (found.header.offset, found.bytes, u128::from(found.digest))
             == (snapshot.offset, snapshot.bytes, snapshot.digest)
