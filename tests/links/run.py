@@ -2,7 +2,7 @@
 """Runs real nodes on emulated links: run.py DIR [NAME..]
 
 DIR has the programs `graven` and `links`. A NAME selects the scenarios whose names contain it. With
-GRAVEN_LONG=1, all round trips and sizes of clusters are tried, and commands have their default timeout.
+GRAVEN_LONG=1, all round trips and sizes of clusters are tried, and commands have the manual's timeouts.
 """
 
 import os

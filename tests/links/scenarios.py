@@ -15,6 +15,10 @@ ALLOW_LARGEST = "--set=limits.max_record_bytes=16M"
 
 def operations(cluster: Cluster, round_trip_ms: int, nodes: int) -> None:
     """With all hosts this far apart and one node down, a leader lasts and every operation finishes."""
+    if round_trip_ms >= 600:
+        # As docs/install/regions.md advises for this distance.
+        cluster.timeout = "30s"
+
     cluster.create(nodes, ALLOW_LARGEST)
     cluster.create_newcomer("new")
     cluster.network.link(cluster.network.hosts, round_trip_ms=round_trip_ms, megabits=100)
