@@ -22,7 +22,7 @@ use crate::check::membership::Maker;
 use crate::check::retention::RetentionCheck;
 use crate::check::staged::TELLERS;
 use crate::check::stalls::End;
-use crate::check::{Checked, Checkers, Violation, bounds};
+use crate::check::{Checked, Checkers, Violation, bounds, violated};
 use crate::client::{Subscriber, Writer};
 use crate::disk_pauses::Strikes;
 use crate::faults::Fault;
@@ -726,6 +726,14 @@ impl Cluster {
         }
         let hard_state = recovered.hard_state;
         self.checkers.durability.recovered_hard_state(node, hard_state.term, hard_state.vote)?;
+        // The core would make up for this, and so hide a term that was never stored.
+        if let Some(last) = frames.last().filter(|last| last.header().term > hard_state.term) {
+            let entry_term = last.header().term;
+            return violated(
+                "P1",
+                format!("node {node} has an entry of term {entry_term}, but recovered {hard_state:?}"),
+            );
+        }
         if self.damaged.as_ref().is_some_and(|damaged| damaged.is_cut(node)) {
             // The lost end may have held entries that superseded others, which are valid again.
             self.checkers.lost_end(node, &recovered.base, &frames)?;
