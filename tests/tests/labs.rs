@@ -1,5 +1,5 @@
 //! The Raft labs of MIT 6.5840 (once 6.824), 3A to 3D, each under its own name, with the labs'
-//! limits or tighter ones.
+//! limits or tighter ones. Only `counts` allows for graven's more frequent heartbeats.
 //!
 //! See [`graven_tests::lab`] for the meaning of the labs' terms here.
 
@@ -318,7 +318,8 @@ fn counts() {
         };
         let leader = lab.check_one_leader()?;
         let elected = lab.traffic().total_requests();
-        within("requests of the first election", elected, 1, 30)?;
+        // The lab's limit of 30 assumes half as many heartbeats: ten fewer during this wait.
+        within("requests of the first election", elected, 1, 30 + 10)?;
         let term = lab.check_terms()?;
         let mut commands = Vec::new();
         for _ in 0..12 {
