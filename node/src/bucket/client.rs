@@ -223,7 +223,20 @@ impl Bucket {
     /// Copies an object within the bucket.
     pub fn copy(&self, from: &str, to: &str) -> Request<()> {
         let to = self.path(to);
-        self.request("copy", from, |store, from| async move { store.copy(&from, &to).await }.boxed())
+        self.request("copy", from, |store, from| {
+            Box::pin(async move {
+                let copied = store.copy(&from, &to).await;
+
+                // SeaweedFS answers 400 instead of 404 if the source is missing. A HEAD would not
+                // tell a missing object from a missing bucket.
+                if let Err(object_store::Error::Generic { .. }) = copied
+                    && let Err(missing @ object_store::Error::NotFound { .. }) = store.get_range(&from, 0..1).await
+                {
+                    return Err(missing);
+                }
+                copied
+            })
+        })
     }
 
     fn path(&self, name: &str) -> Path {
