@@ -122,8 +122,11 @@ async fn malformed_hellos_are_refused() {
     }
     println!("{refused} refused, welcome with changes at {welcome:?} of {}", good.len());
 
-    // These fields may have any value, and the others are checked.
-    let (newest_version, boot, feature_level, address) = (10..12, 38, 40, 42..);
+    // The byte offsets of the fields that a node accepts with any value.
+    let newest_version = 10..12;
+    let boot = 38;
+    let feature_level = 40;
+    let address = 42..;
     let is_free =
         |at: &usize| newest_version.contains(at) || [boot, feature_level].contains(at) || address.contains(at);
     assert!(refused > 10 && welcome.iter().all(is_free), "{welcome:?}");

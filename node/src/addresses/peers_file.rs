@@ -106,8 +106,8 @@ pub(crate) fn others(members: &Members, id: u64) -> Vec<Peer> {
     members.present().filter(|member| member.id != id).map(peer).collect()
 }
 
-/// Like [`others`], but the leader comes first. Only the leader has a new file, and each node that
-/// is asked before it costs round trips, or a timeout if it is down.
+/// The current members except node `id`, with the leader first. Only the leader has a new file, and
+/// asking another node first costs round trips, or a timeout if that node is down.
 pub(crate) fn others_from_leader(members: &Members, id: u64, leader: Option<NodeId>) -> Vec<Peer> {
     let mut peers = others(members, id);
     peers.sort_by_key(|peer| Some(NodeId(peer.id)) != leader);

@@ -14,7 +14,8 @@ use crate::replica::Replica;
 const PATIENCE_US: u64 = 60_000_000;
 
 impl Replica {
-    /// Call this method on each tick, after `watch_space`.
+    /// Transfers the leadership once the refusals have lasted for [`PATIENCE_US`]. Call this method
+    /// on each tick, after `watch_space`.
     pub(crate) fn maybe_hand_over_for_hidden_room(&mut self, now: Tick) {
         if !self.refuses_new_data() || !self.needs_silent_voters(now) {
             self.ctx.space.needs_silent_since = None;
@@ -47,7 +48,9 @@ impl Replica {
             Some(follower) => self.has_room(&follower, now),
             None => has_own_room,
         };
-        let may_have_room = |node: NodeId| has_room(node) || follower(node).is_some_and(|it| is_silent(&it, now));
+        let is_unheard = |node: NodeId| follower(node).is_some_and(|follower| is_silent(&follower, now));
+        let may_have_room = |node: NodeId| has_room(node) || is_unheard(node);
+
         !quorum::agreed(core.membership(), has_room) && quorum::agreed(core.membership(), may_have_room)
     }
 

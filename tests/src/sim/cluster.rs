@@ -726,7 +726,7 @@ impl Cluster {
         }
         let hard_state = recovered.hard_state;
         self.checkers.durability.recovered_hard_state(node, hard_state.term, hard_state.vote)?;
-        // The core would make up for this, and so hide a term that was never stored.
+        // A term must be durable before its entries. `Core::new` would silently raise a lower one.
         if let Some(last) = frames.last().filter(|last| last.header().term > hard_state.term) {
             let entry_term = last.header().term;
             return violated(

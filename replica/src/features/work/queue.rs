@@ -43,8 +43,8 @@ const RUNS_ALONE: &str = "the lease ended; this attempt runs alone";
 /// stop a queue for hours.
 const PAUSE_MS_MAX: u64 = 600_000;
 
-/// Whether a queue would take `error` for one of its own states. The checkpoint format has no other
-/// place for those, so a worker's error must never have such a text.
+/// Whether `error` is one of the texts that encode a delivery's state. The checkpoint format has no
+/// field for those states, so a worker's error must differ from them.
 pub(super) fn is_reserved(error: &str) -> bool {
     [TRIMMED, WAITS_TO_RUN_ALONE, RUNS_ALONE].contains(&error)
 }
