@@ -2,6 +2,7 @@
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use graven_wal::sim::{Op, SimDisk, SimFile, SimLock};
 use graven_wal::{Disk, DiskFile, DiskMap, LockError, WriteMode};
@@ -10,11 +11,17 @@ use graven_wal::{Disk, DiskFile, DiskMap, LockError, WriteMode};
 pub(crate) struct Hooked<T> {
     inner: T,
     hook: Arc<dyn Fn(Op) + Send + Sync>,
+    refuses_readers: Arc<AtomicBool>,
 }
 
 impl<T> Hooked<T> {
     pub(crate) fn new(inner: T, hook: impl Fn(Op) + Send + Sync + 'static) -> Hooked<T> {
-        Hooked { inner, hook: Arc::new(hook) }
+        Hooked { inner, hook: Arc::new(hook), refuses_readers: Arc::default() }
+    }
+
+    /// Sets whether opening a file for reading fails, as in a process without free descriptors.
+    pub(crate) fn refuse_readers(&self, refuses: bool) {
+        self.refuses_readers.store(refuses, Ordering::Relaxed);
     }
 
     fn before(&self, op: Op) -> &T {
@@ -23,7 +30,7 @@ impl<T> Hooked<T> {
     }
 
     fn wrap(&self, file: SimFile) -> Hooked<SimFile> {
-        Hooked { inner: file, hook: Arc::clone(&self.hook) }
+        Hooked { inner: file, hook: Arc::clone(&self.hook), refuses_readers: Arc::default() }
     }
 }
 
@@ -40,6 +47,9 @@ impl Disk for Hooked<SimDisk> {
     }
 
     fn open(&self, name: &str, mode: Option<WriteMode>) -> io::Result<Self::File> {
+        if mode.is_none() && self.refuses_readers.load(Ordering::Relaxed) {
+            return Err(rustix::io::Errno::MFILE.into());
+        }
         Ok(self.wrap(self.inner.open(name, mode)?))
     }
 

@@ -103,7 +103,12 @@ fn a_salvage_keeps_the_items_that_it_names_and_brings_none_back() {
 
         let after = Model::of(&open(&disk));
         assert!(announced.contains(&format!("({:?})", after.range())), "{announced}, but {after:?}");
-        assert_eq!(before.after(&Call::Truncate(after.range().end)), Some(after));
+        let expected = before.after(&Call::Truncate(after.range().end)).expect("no new items");
+
+        // Damage that begins among the trimmed items may cost the first kept ones instead.
+        let begins_among_trimmed = damaged.header.base_offset < before.front;
+        let front = if begins_among_trimmed { after.front.min(damaged.header.next_offset()) } else { before.front };
+        assert_eq!(expected.after(&Call::Trim(front)), Some(after));
     });
 }
 

@@ -11,8 +11,9 @@ use graven_wal::{
     SyncMethod, Wal, WriteMode, inspect,
 };
 
-use crate::common::{IDENTITY, Random, records};
+use crate::common::{IDENTITY, Random, base, first, options, read_all, records};
 use crate::for_seeds;
+use crate::hooked_disk::Hooked;
 
 #[test]
 fn any_calls_keep_the_guarantees_on_the_simulated_disk() {
@@ -44,6 +45,43 @@ fn a_full_log_takes_entries_again_once_all_are_released() {
                 wal.release_before(wal.last_index() + 1).expect("releases");
                 wal.append_bytes(&payload).expect("room after a release");
             }
+        }
+    });
+}
+
+#[test]
+fn an_overwritten_entry_is_never_read_although_segments_could_not_be_opened() {
+    for_seeds(100, |seed| {
+        let mut random = Random(seed);
+        let disk = Hooked::new(SimDisk::new(seed), |_| {});
+        let mut expected = vec![first()];
+        Wal::create(disk.clone(), IDENTITY, options(), &expected).expect("creates");
+        let (mut wal, _) = Wal::open(disk.clone(), options()).expect("opens");
+
+        for term in 2..80 {
+            let overwritten = random.pick(&[0, 0, 0, 1, 2]).min(expected.len() - 1);
+            let kept = expected.len() - overwritten;
+            let entry = records(&base(&expected[kept - 1]), term, random.below(3000) as usize);
+
+            disk.refuse_readers(random.below(2) == 0);
+            match wal.append(std::slice::from_ref(&entry)) {
+                Ok(()) => {
+                    expected.truncate(kept);
+                    expected.push(entry);
+                }
+                Err(error) => assert!(matches!(error, AppendError::Unreadable { .. }), "{error}"),
+            }
+            disk.refuse_readers(false);
+
+            let reader = wal.reader();
+            for header in expected.iter().map(|entry| entry.header()) {
+                assert_eq!(&reader.header(header.index).expect("readable"), header);
+                if header.count > 0 {
+                    assert_eq!(reader.index_of_offset(header.base_offset), Ok(Some(header.index)));
+                    assert_eq!(reader.index_of_time(header.timestamp_ms), Ok(Some(header.index)));
+                }
+            }
+            assert_eq!(read_all(&reader).len(), expected.len());
         }
     });
 }
