@@ -442,7 +442,7 @@ impl Footer {
             possible &= point.position <= MAX_INDEX && point.index <= tail.index;
         }
         let points = match points.clone().next() {
-            Some(first) => Points::InFile(PointsInFile { at: points_at, count: point_count, first }),
+            Some(first) => Points::InFile(PointsInFile { at: points_at, count: point_count, first, last: tail.index }),
             None => Points::default(),
         };
 

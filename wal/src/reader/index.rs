@@ -77,19 +77,17 @@ impl SegmentIndex {
         if let Points::Resident(points) = &self.points
             && let Some(first) = points.first().copied()
         {
-            self.points = Points::InFile(PointsInFile { at, count: points.len(), first });
+            self.points = Points::InFile(PointsInFile { at, count: points.len(), first, last: self.last });
         }
     }
 
     fn cut(&mut self, from: u64) {
         if self.points.first().is_some_and(|first| first.index >= from) {
             self.points = Points::default();
-        } else if self.last >= from {
-            // The segment's last entries were overwritten. A footer cannot be changed, so copy the
-            // remaining valid index points into memory.
-            let mut points = self.points.to_vec(&self.view);
+        } else if let Points::Resident(points) = &mut self.points {
+            // A footer keeps the points of overwritten entries, and lookups skip them. Copying the
+            // others could fail, and without them a scan would return overwritten entries.
             points.retain(|point| point.index < from);
-            self.points = Points::Resident(points);
         }
         self.runs.retain(|run| run.first_index < from);
         self.memberships.retain(|index| *index < from);
@@ -115,8 +113,8 @@ impl SegmentIndex {
 /// The sparse index of one segment, either in memory or in the segment's footer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Points {
-    /// The index points are in memory. Used for the active segment, and for sealed segments whose
-    /// last entries were overwritten.
+    /// The index points are in memory. Used for the active segment, and for sealed segments that
+    /// were scanned, or whose last entries were overwritten during a repair.
     Resident(Vec<Point>),
     /// The index points are read on demand from the footer of a sealed segment.
     InFile(PointsInFile),
@@ -130,6 +128,8 @@ pub(crate) struct PointsInFile {
     /// Number of index points; at least 1.
     pub(crate) count: usize,
     pub(crate) first: Point,
+    /// Index of the segment's last entry when it was sealed. It may have been overwritten since.
+    pub(crate) last: u64,
 }
 
 impl Default for Points {
@@ -174,15 +174,15 @@ impl Points {
         }
     }
 
-    /// All index points, read from the footer if necessary. If that read fails, returns only the
-    /// first point: readers then scan from the segment's start, until scrubbing repairs the footer.
-    pub(crate) fn to_vec(&self, view: &Arc<View>) -> Vec<Point> {
+    /// All index points, read from the footer if necessary. A footer may also have points of
+    /// overwritten entries.
+    pub(crate) fn to_vec(&self, view: &Arc<View>) -> io::Result<Vec<Point>> {
         match self {
-            Points::Resident(points) => points.clone(),
-            Points::InFile(stored) => match Source::open(Arc::clone(view)).and_then(|source| stored.read(&source)) {
-                Ok(points) => (0..stored.count).map(|nth| points.nth(nth)).collect(),
-                Err(_) => vec![stored.first],
-            },
+            Points::Resident(points) => Ok(points.clone()),
+            Points::InFile(stored) => {
+                let points = stored.read(&Source::open(Arc::clone(view))?)?;
+                Ok((0..stored.count).map(|nth| points.nth(nth)).collect())
+            }
         }
     }
 
@@ -205,9 +205,8 @@ impl PointsInFile {
         self.at + (self.count * POINT_BYTES) as u64
     }
 
-    /// Reads the index points from the footer, which may block on the disk. Avoid calling this
-    /// method while holding the lock of the sparse index. The only exception is the rare case that
-    /// entries are overwritten.
+    /// Reads the index points from the footer, which may block on the disk. Do not call this
+    /// method while holding the lock of the sparse index.
     fn read(&self, source: &Source) -> io::Result<EncodedPoints> {
         source.slice(self.at, self.end()).map(EncodedPoints)
     }
@@ -295,19 +294,19 @@ impl Lookup {
         let read = opened.and_then(|source| Ok((points.read(&source)?, source)));
         let (all, source) =
             read.map_err(|cause| read_error(id, points.at..points.end(), first_index..=last, &cause))?;
-        let after = all.partition_point(|point| key(point) <= at_most);
+        let after = all.partition_point(|point| point.index <= last && key(point) <= at_most);
         let point = if after > 1 { all.nth(after - 1) } else { points.first };
         let next = (after > 0 && after < points.count).then(|| all.nth(after));
 
         let inside = |point: &Point| {
-            (first_index..=last).contains(&point.index) && (OPENING_BYTES..points.at).contains(&point.position)
+            (first_index..=points.last).contains(&point.index) && (OPENING_BYTES..points.at).contains(&point.position)
         };
         let ordered = next.is_none_or(|next| next.index > point.index && next.position > point.position);
         if after == 0 || !inside(&point) || !next.as_ref().is_none_or(inside) || !ordered || key(&point) > at_most {
             let what = "the index in the footer has changed since it was checked; the entries may be intact";
             return Err(ReadError::Damaged(Damage::new(id, points.at..points.end(), first_index..=last, what)));
         }
-        Ok(located(source, point, next))
+        Ok(located(source, point, next.filter(|next| next.index <= last)))
     }
 }
 

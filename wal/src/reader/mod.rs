@@ -469,7 +469,7 @@ impl LogReader {
         };
 
         for (view, points) in holding {
-            let points = points.to_vec(&view);
+            let Ok(points) = points.to_vec(&view) else { continue };
             let after_start = points.partition_point(|point| point.index <= from);
             let start = points.get(after_start.saturating_sub(1)).map_or(0, |point| point.position);
             let end = points.iter().find(|point| point.index > to).map_or(view.written(), |point| point.position);

@@ -168,7 +168,7 @@ fn points_of(closed: &Closed, last: u64) -> Points {
     points.retain(|point| point.index <= last);
     match points.first() {
         Some(first) if points.len() == closed.points.len() && closed.last == last => {
-            Points::InFile(PointsInFile { at: closed.points_at, count: points.len(), first: *first })
+            Points::InFile(PointsInFile { at: closed.points_at, count: points.len(), first: *first, last })
         }
         _ => Points::Resident(points),
     }

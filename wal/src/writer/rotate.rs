@@ -439,7 +439,7 @@ impl<D: Disk> Wal<D> {
             footer.reset = segment.reset;
             footer.runs.clone_from(&segment.runs);
             footer.memberships.clone_from(&segment.memberships);
-            points = segment.points.to_vec(&segment.view);
+            points = segment.points.known().to_vec();
         }
         EncodedFooter { payload: footer.encode(&points), points: points.len() }
     }
