@@ -276,6 +276,8 @@ class Settings(Client):
         match self.pick("CreateTopics", "AlterConfigs", *["IncrementalAlterConfigs", "DescribeConfigs"] * 3):
             case "CreateTopics":
                 topic = {"name": self.mostly(self.name + "-new", self.name), "count": self.mostly(1, -1, 0)}
+                if len({config["name"] for config in configs}) < len(configs) and configs[0]["value"] is None:
+                    del configs[0]
                 topics = [topic | {"configs": configs}] * self.mostly(1, 2)
                 return self.request("CreateTopics", 4, topics=topics, validate=1)
             case "DescribeConfigs":
