@@ -24,7 +24,7 @@ LEFT_OUT = {
     "crowd": "it tests the node's table of sessions; `python-lifecycles` covers the forks",
 }
 # The checks that run one at a time, and so do not fit into the time of the default gate.
-LONG_ONLY = re.compile(r"a_burst_|pipelines")
+LONG_ONLY = re.compile(r"a_burst_|pipelines|services")
 IS_LONG = os.environ.get("GRAVEN_LONG") == "1"
 
 
