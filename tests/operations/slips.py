@@ -215,7 +215,9 @@ def forget_chown(site: Installation, random: Random) -> None:
     print(f"    root owns hosts/{name}{files}")
     site.must(f"chown -R 0:0 hosts/{name}{files}")
 
-    command = advised(refused_start(site, name), "chown")
+    said = refused_start(site, name)
+    assert "was damaged" not in said, said
+    command = advised(said, "chown")
     if files:
         doctor = site.run(f"graven doctor --config hosts/{name}/graven.toml").stdout
         assert command in doctor, f"doctor disagrees with the start: {doctor}"

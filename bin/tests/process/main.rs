@@ -71,6 +71,8 @@ mod http;
 #[cfg(feature = "all-tests")]
 mod identity;
 #[cfg(feature = "all-tests")]
+mod interrupts;
+#[cfg(feature = "all-tests")]
 mod join_retention;
 #[cfg(feature = "all-tests")]
 mod key;

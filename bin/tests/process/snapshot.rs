@@ -342,6 +342,7 @@ mod slow {
         refused(&["put", "a", "--offset", "60", "no-such-file"], 2, "usage");
         let output = dev.dir.join("no-such-dir/file");
         refused(&["get", "a", "--output", output.to_str().expect("UTF-8")], 2, "usage");
+        refused(&["get", "a", "--output", dev.dir.to_str().expect("UTF-8")], 2, "usage");
 
         // Clients with the roles read and append have only the permissions of these roles.
         let dir = dev.dir.to_str().expect("UTF-8");
