@@ -174,6 +174,9 @@ pub(crate) fn without_s3_client(level: LevelFilter) -> Targets {
 }
 
 /// Handlers for SIGINT and SIGTERM, for commands that clean up or exit normally when signalled.
+///
+/// Once they are installed, these signals no longer end the process. So each wait for the cluster
+/// must also wait for a signal, usually through [`Signals::interrupt`].
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,

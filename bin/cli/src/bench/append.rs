@@ -70,13 +70,13 @@ impl Append {
 
     /// Runs one measurement. Returns the results, and whether a signal ended the measurement early.
     async fn measure(&self, config: &ClientConfig, signals: &mut Signals, global: &Global) -> CliResult<(Value, bool)> {
-        let client = &Client::connect(config.clone()).await?;
+        let client = &signals.interrupt(async { Ok(Client::connect(config.clone()).await?) }).await?;
         let mut stages = self.stages.then(Stages::default);
         let length = Duration::from_secs(self.seconds);
         let start = if self.cold {
             Start::Cold(self.load.unconnected(config)?)
         } else {
-            let clients = self.load.connect(config).await?;
+            let clients = signals.interrupt(self.load.connect(config)).await?;
             let begin = Instant::now() + WARM_UP;
             let running = clients.start(begin, begin + length);
             tokio::time::sleep_until(begin.into()).await;

@@ -206,7 +206,10 @@ async fn observe(global: &Global, client: &Client, election: &str) -> CliResult 
     let mut out = out::Out::stdout()?;
     let is_terminal = std::io::stdout().is_terminal();
     let gone = out.watch();
-    let mut leaders = client.observe(election).await?;
+    let mut leaders = tokio::select! {
+        leaders = client.observe(election) => leaders?,
+        () = signals.recv() => return Ok(()),
+    };
 
     loop {
         let leader = tokio::select! {

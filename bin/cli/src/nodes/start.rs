@@ -87,7 +87,13 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
     if may_be_denied_permission(error)
         && let Some(denied) = User::ThisProcess.check_node(config)
     {
-        return denied.failure(error);
+        return match error {
+            // This error says that the log was damaged, also if only a file could not be opened.
+            DaemonError::Start(StartError::InDoubt { .. }) => {
+                Failure::config(format!("{}; {}", denied.what, denied.advice))
+            }
+            _ => denied.failure(error),
+        };
     }
 
     let data_dir = &config.data_dir;

@@ -105,7 +105,7 @@ fn unreadable(file: &Path, cause: &io::Error) -> Failure {
 
 async fn put(name: &str, offset: u64, file: Option<&Path>, size: Option<u64>, global: &Global) -> CliResult {
     let mut signals = Signals::install()?;
-    let client = context::connect(global).await?;
+    let client = signals.interrupt(context::connect(global)).await?;
 
     let mut tries = 0;
     let info = loop {
@@ -156,8 +156,8 @@ async fn put_once(
 
 async fn get(name: &str, output: Option<&Path>, global: &Global) -> CliResult {
     let mut signals = Signals::install()?;
-    let client = context::connect(global).await?;
-    let (info, reader) = client.get_snapshot(name).await?;
+    let client = signals.interrupt(context::connect(global)).await?;
+    let (info, reader) = signals.interrupt(async { Ok(client.get_snapshot(name).await?) }).await?;
     let mut body = Counted { inner: reader, bar: Progress::new(global, info.bytes, BYTES) };
 
     match output {
@@ -213,12 +213,12 @@ struct PartialFile<'a> {
 
 impl<'a> PartialFile<'a> {
     fn create(path: &'a Path) -> CliResult<PartialFile<'a>> {
-        let Some(name) = path.file_name() else {
+        let Some(name) = path.file_name().filter(|_| !path.is_dir()) else {
             return Err(Failure::usage(format!("{} does not name a file", path.display())));
         };
         let temporary = path.with_file_name(format!(".{}.{}.part", name.display(), std::process::id()));
         let made = std::fs::OpenOptions::new().write(true).create_new(true).open(&temporary);
-        let file = made.map_err(|cause| Failure::usage(format!("cannot write {}: {cause}", temporary.display())))?;
+        let file = made.map_err(|cause| Failure::usage(format!("cannot write {}: {cause}", path.display())))?;
         Ok(PartialFile { path, temporary, file })
     }
 
