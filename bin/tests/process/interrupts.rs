@@ -1,4 +1,4 @@
-//! A signal ends a command that waits for its cluster.
+//! Tests that SIGINT and SIGTERM end commands that wait for an unavailable cluster.
 
 use std::process::{Child, Stdio};
 use std::thread;
@@ -10,7 +10,8 @@ use rustix::process::Signal;
 
 use crate::common::{Dev, PATIENCE, seeded, signal, wait_for};
 
-/// The commands that catch signals. `work` is missing, because it finishes its request first.
+/// Commands that install signal handlers. `work` is omitted, because it finishes its pending
+/// request before it exits.
 const COMMANDS: [&str; 13] = [
     "append /dev/null",
     "read --follow",
@@ -27,14 +28,14 @@ const COMMANDS: [&str; 13] = [
     "bench stream",
 ];
 
-/// A command that is killed if the test fails.
+/// A running command. Dropping it kills the process.
 struct Waiting {
     command: &'static str,
     child: Child,
 }
 
 impl Waiting {
-    /// The timeout is so long that it cannot end the command before the test gives up.
+    /// Starts the command with a timeout beyond the test's deadline, so that it cannot time out.
     fn start(dev: &Dev, command: &'static str) -> Waiting {
         let timeout = format!("{}s", 4 * PATIENCE.as_secs());
         let args: Vec<&str> = ["--timeout", &timeout].into_iter().chain(command.split(' ')).collect();
@@ -54,7 +55,7 @@ impl Drop for Waiting {
 fn interrupt_all(dev: &Dev, random: &mut StdRng) {
     let mut waiting = COMMANDS.map(|command| Waiting::start(dev, command));
 
-    // A command must end at whichever point the signal reaches it.
+    // The random delay varies the step at which a command receives the signal.
     thread::sleep(Duration::from_millis(random.random_range(1_000..3_000)));
     for Waiting { child, .. } in &waiting {
         let kind = if random.random() { Signal::INT } else { Signal::TERM };

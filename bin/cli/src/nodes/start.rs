@@ -88,7 +88,8 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
         && let Some(denied) = User::ThisProcess.check_node(config)
     {
         return match error {
-            // This error says that the log was damaged, also if only a file could not be opened.
+            // Omit the cause: `InDoubt` reports a damaged log even if its marker file is only
+            // inaccessible.
             DaemonError::Start(StartError::InDoubt { .. }) => {
                 Failure::config(format!("{}; {}", denied.what, denied.advice))
             }

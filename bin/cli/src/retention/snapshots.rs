@@ -213,7 +213,9 @@ struct PartialFile<'a> {
 
 impl<'a> PartialFile<'a> {
     fn create(path: &'a Path) -> CliResult<PartialFile<'a>> {
-        let Some(name) = path.file_name().filter(|_| !path.is_dir()) else {
+        // The final rename can replace a symbolic link, but not a directory.
+        let is_directory = path.is_dir() && !path.is_symlink();
+        let Some(name) = path.file_name().filter(|_| !is_directory) else {
             return Err(Failure::usage(format!("{} does not name a file", path.display())));
         };
         let temporary = path.with_file_name(format!(".{}.{}.part", name.display(), std::process::id()));
