@@ -364,6 +364,22 @@ impl SimDisk {
         }
         SimDisk::with(after)
     }
+
+    /// A copy of the directory as a killed process would leave it: unsynced changes are visible,
+    /// and a crash can still lose them. Injected faults and locks are not copied. Used by tests.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_kill(&self) -> SimDisk {
+        let state = self.state();
+        SimDisk::with(State {
+            files: state.files.clone(),
+            live: state.live.clone(),
+            durable: state.durable.clone(),
+            pending: state.pending.clone(),
+            random: state.random,
+            ..State::default()
+        })
+    }
 }
 
 impl NameChange {

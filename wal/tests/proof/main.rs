@@ -20,6 +20,8 @@ mod lives;
 #[cfg(feature = "all-tests")]
 mod read_log;
 mod repair;
+#[cfg(feature = "all-tests")]
+mod restarts;
 mod rows;
 mod script;
 mod stale;

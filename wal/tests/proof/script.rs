@@ -257,6 +257,8 @@ impl Script {
             Ok((wal, _)) => wal,
             Err(error) => return Ended::NotOpened(error.to_string()),
         };
+        model.synced();
+
         for step in &self.steps {
             if let Step::Reopen = step {
                 if wal.close().is_ok() {
