@@ -77,8 +77,8 @@ pub(crate) fn save<D: Disk>(
     let saved = loop {
         match is_copy_of(disk, &name, file, from, to).map_err(read)? {
             // A copy of this torn write already exists: an earlier recovery saved the copy, and
-            // crashed before truncating the log.
-            Some(true) => break Ok(()),
+            // ended before truncating the log, perhaps even before syncing the copy.
+            Some(true) => break sync_copy(disk, &name),
             None if file_count >= CUT_FILES => break Err(io::ErrorKind::StorageFull.into()),
             None => break write(disk, &name, file, from, to),
             Some(false) => number += 1,
@@ -86,9 +86,14 @@ pub(crate) fn save<D: Disk>(
         name = format!("{CUT_PREFIX}{id:016x}-{from:x}-{number}");
     };
 
+    // After a failed sync, the copy would look complete to the next recovery although the device
+    // lacks it. The log still has the bytes.
+    if saved.is_err() {
+        let _ = disk.remove(&name);
+    }
+
     let saved = match saved {
         Err(cause) if is_full(&cause) => {
-            let _ = disk.remove(&name);
             name = CUT_AREA.to_owned();
             append(disk, file, id, from, to)
         }
@@ -142,6 +147,11 @@ fn write<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> i
     kept.sync_data()?;
     // A power failure before this sync is harmless: the log is not truncated yet, so the next
     // recovery saves the same bytes again.
+    disk.sync_dir()
+}
+
+fn sync_copy<D: Disk>(disk: &D, name: &str) -> io::Result<()> {
+    disk.open(name, None)?.sync_data()?;
     disk.sync_dir()
 }
 

@@ -57,6 +57,9 @@ pub(crate) struct Prepared<F> {
     /// `None` while the file is closed.
     file: Option<F>,
     pub(crate) capacity: u64,
+    /// Whether `capacity` is known to survive a power failure. The previous run may have ended
+    /// between allocating a file and syncing it.
+    is_len_synced: bool,
     /// Whether the file may still hold records from an earlier use.
     pub(crate) recycled: bool,
     /// All bytes before this position were written at least once since the file was allocated.
@@ -67,7 +70,7 @@ pub(crate) struct Prepared<F> {
 
 impl<F: DiskFile> Prepared<F> {
     fn fresh(id: u64, file: F, capacity: u64) -> Prepared<F> {
-        Prepared { id, file: Some(file), capacity, recycled: false, filled: 0, warmed: 0 }
+        Prepared { id, file: Some(file), capacity, is_len_synced: true, recycled: false, filled: 0, warmed: 0 }
     }
 
     /// A spare file with unknown content. The file will be zero-filled from its beginning, and is
@@ -177,6 +180,11 @@ impl<D: Disk> Pool<D> {
         self.waiting.len() < self.target
     }
 
+    /// Whether the next spare file exists, and has its full length even after a power failure.
+    pub(crate) fn is_next_durable(&self) -> bool {
+        self.waiting.front().is_some_and(|next| next.is_len_synced)
+    }
+
     /// Whether the last allocation failed because the disk was full.
     pub(crate) fn no_space(&self) -> bool {
         self.no_space
@@ -212,8 +220,9 @@ impl<D: Disk> Pool<D> {
             self.recycled(found.id, Some(file), len)
         } else {
             // The file's content is unknown: zero-filling may be incomplete, and a header block may
-            // be partly written.
-            Prepared::unknown(found.id, file, len)
+            // be partly written. Its length is synced before its first use, because a sync for each
+            // of hundreds of spares would delay the start.
+            Prepared { is_len_synced: found.len < len, ..Prepared::unknown(found.id, file, len) }
         });
         Ok(true)
     }
@@ -252,7 +261,7 @@ impl<D: Disk> Pool<D> {
 
     fn recycled(&self, id: u64, file: Option<D::File>, capacity: u64) -> Prepared<D::File> {
         let warmed = if self.warms { 0 } else { capacity };
-        Prepared { id, file, capacity, recycled: true, filled: capacity, warmed }
+        Prepared { id, file, capacity, is_len_synced: true, recycled: true, filled: capacity, warmed }
     }
 
     /// Renames the file of a trimmed segment to turn the file into a spare segment. The caller must
@@ -295,8 +304,8 @@ impl<D: Disk> Pool<D> {
     }
 
     /// Makes sure that the pool has one file for each element of `capacities`, with at least that
-    /// size, followed by `spare` further files. Allocates or extends files as needed, and opens the
-    /// former ones, so that the rotations into them need no descriptor.
+    /// durable size, followed by `spare` further files. Allocates or extends files as needed, and
+    /// opens the former ones, so that the rotations into them need no descriptor.
     pub(crate) fn ensure(&mut self, capacities: &[u64], spare: usize, counters: &Counters) -> Result<(), Failure> {
         while self.waiting.len() < capacities.len() + spare {
             Counters::add(&counters.late_allocations, 1);
@@ -332,23 +341,27 @@ impl<D: Disk> Pool<D> {
         Ok(())
     }
 
-    /// Extends the spare file at position `at` in the pool to at least `capacity` bytes.
+    /// Durably extends the spare file at position `at` in the pool to at least `capacity` bytes.
     fn extend(&mut self, at: usize, capacity: u64, counters: &Counters) -> Result<(), Failure> {
         let wanted = capacity.max(self.segment_bytes);
         let missing = wanted.saturating_sub(self.waiting[at].capacity);
-        if missing == 0 {
+        if missing == 0 && self.waiting[at].is_len_synced {
             return Ok(());
         }
 
-        // Sync the new length before the header block is written. Otherwise a power failure could
+        // Sync the length before the header block is written. Otherwise a power failure could
         // leave the file shorter than its header says, which looks like damage.
         let extended = self.with_file(at, |prepared, file| {
-            file.allocate(wanted).and_then(|()| file.sync_data()).map_err(Failure::at("allocate", prepared.id, wanted))
+            if missing > 0 {
+                file.allocate(wanted).map_err(Failure::at("allocate", prepared.id, wanted))?;
+            }
+            file.sync_data().map_err(Failure::at("allocate", prepared.id, wanted))
         });
         extended.map_err(|failure| self.failed(failure))?;
 
         Counters::add(&counters.bytes_on_disk, missing);
-        self.waiting[at].capacity = wanted;
+        self.waiting[at].capacity += missing;
+        self.waiting[at].is_len_synced = true;
         Ok(())
     }
 
@@ -529,8 +542,9 @@ impl<D: Disk> Pool<D> {
 }
 
 fn fill<F: DiskFile>(prepared: &mut Prepared<F>, file: &F, budget: u64, counters: &Counters) -> Result<(), Failure> {
-    let Prepared { id, capacity, filled, .. } = prepared;
+    let Prepared { id, capacity, filled, is_len_synced, .. } = prepared;
     *filled = zero_fill(file, *id, *filled..*capacity, budget, counters)?;
+    *is_len_synced = true;
     Ok(())
 }
 

@@ -401,9 +401,9 @@ impl<D: Disk> Wal<D> {
     ///
     /// `bytes` is the size of the last append, and serves as the estimated size of the next append.
     /// At most a sixteenth of the segment is wasted. Does nothing if only the spare segment
-    /// reserved for a full disk is left.
+    /// reserved for a full disk is left, or if the next spare would need a sync.
     pub(crate) fn maybe_seal_ahead(&mut self, bytes: u64) -> Result<(), AppendError> {
-        if self.active.sealed || self.pool.len() < 2 {
+        if self.active.sealed || self.pool.len() < 2 || !self.pool.is_next_durable() {
             return Ok(());
         }
         if self.fill().takes(bytes.min(self.active.capacity / 16)) {
@@ -429,7 +429,7 @@ impl<D: Disk> Wal<D> {
             hard_state: self.hard_state,
             known_commit: self.noted_commit.min(self.durable_index),
             // A segment is sealed only when a spare file exists to follow it, and the length of
-            // every spare file has been synced.
+            // that file has been synced.
             successor_ready: true,
             ..Footer::default()
         };
