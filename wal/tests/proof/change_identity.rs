@@ -150,6 +150,30 @@ fn power_cut_at_every_call_leaves_what_can_be_gone_on_with() {
     every_crash_of_a_change().unwrap_or_else(|error| panic!("{error}"));
 }
 
+/// A second attempt finds the journal of a killed one, whose name may not be durable.
+#[test]
+fn a_power_failure_after_a_kill_leaves_a_change_that_can_be_completed() {
+    let (start, frames) = log();
+    let whole = start.copy();
+    change(&whole, TO).expect("no fault");
+
+    for kill in 0..whole.changes() {
+        let killed = start.copy();
+        killed.power_off_after(kill);
+        change(&killed, TO).expect_err("no power");
+
+        let cut = 2 + Random(kill).below(4);
+        let disk = killed.after_kill();
+        disk.power_off_after(cut);
+        change(&disk, TO).expect_err("no power");
+
+        let context = format!("killed after {kill} calls, power failure after {cut}");
+        let crashed = disk.crash_keeping(|_| false);
+        change(&crashed, TO).unwrap_or_else(|error| panic!("{context}: {error}"));
+        check(&crashed, TO, &frames, &context);
+    }
+}
+
 /// Whether an opening block has a wrong checksum.
 fn has_torn_opening(disk: &SimDisk) -> bool {
     disk.names().iter().filter(|name| name.ends_with(".seg")).any(|name| {

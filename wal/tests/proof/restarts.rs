@@ -6,9 +6,9 @@
 
 use graven_test_support::is_long;
 use graven_wal::sim::{Fault, SimDisk};
-use graven_wal::{Options, Wal};
+use graven_wal::{Options, RecoveryReport, Wal};
 
-use crate::common::Random;
+use crate::common::{Random, grow, new_log, options, read_all, records};
 use crate::crashes::recover;
 use crate::script::{Ended, Model, Script, look};
 
@@ -66,17 +66,18 @@ impl Machine {
         let (wal, recovered) = Wal::open(disk.clone(), options.clone()).map_err(|error| format!("open: {error}"))?;
         let found = look(&wal.reader(), &recovered)?;
         self.model.check(&found)?;
-
-        if let Some(name) = &recovered.report.saved_as
-            && disk.crash_keeping(|_| false).bytes_of(name) != disk.bytes_of(name)
-        {
-            return Err("the copy of a torn write is not durable".to_owned());
-        }
+        check_copy(&disk, &recovered.report)?;
 
         self.model.moments.push(found);
         self.model.noted = recovered.known_commit;
         Ok(())
     }
+}
+
+fn check_copy(disk: &SimDisk, report: &RecoveryReport) -> Result<(), String> {
+    let Some(name) = &report.saved_as else { return Ok(()) };
+    let is_durable = disk.crash_keeping(|_| false).bytes_of(name) == disk.bytes_of(name);
+    if is_durable { Ok(()) } else { Err(format!("the copy of a torn write in {name} is not durable")) }
 }
 
 fn restart_at_random(seed: u64) -> Result<(), String> {
@@ -105,5 +106,57 @@ fn restart_at_random(seed: u64) -> Result<(), String> {
 fn a_restart_relies_on_nothing_that_only_the_page_cache_has() {
     for seed in 0..if is_long() { 5000 } else { 100 } {
         restart_at_random(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+}
+
+/// A log whose only write, of `count` entries with `len` bytes each, has lost its first sector.
+fn torn_log(count: usize, len: usize) -> SimDisk {
+    let disk = SimDisk::new(1);
+    let mut wal = new_log(&disk);
+    grow(&mut wal, count, len);
+    disk.crash_keeping(|nth| nth > 0)
+}
+
+/// The directories that an opening of `start` leaves if one of its calls fails.
+fn failed_openings(start: &SimDisk, capacity: Option<u64>) -> impl Iterator<Item = SimDisk> {
+    (1..).map_while(move |call| {
+        let disk = start.copy();
+        disk.full(capacity);
+        disk.fail_change(call, Fault::Io);
+        Wal::open(disk.clone(), options()).is_err().then_some(disk)
+    })
+}
+
+#[test]
+fn a_torn_write_is_saved_durably_on_a_full_disk_after_a_failed_call() {
+    let start = torn_log(3, 500);
+    let mut saved = 0;
+    for (call, disk) in failed_openings(&start, Some(start.used_bytes())).enumerate() {
+        let (_, recovered) = Wal::open(disk.clone(), options()).expect("opens");
+        assert_eq!(check_copy(&disk, &recovered.report), Ok(()), "call {call}");
+        saved += u32::from(recovered.report.saved_as.as_deref() == Some("cut"));
+    }
+    assert!(saved > 3, "{saved} copies");
+}
+
+/// If the sync of its erasure fails, only the device still has a torn write. New entries of the
+/// same size end exactly where its entries begin.
+#[test]
+fn a_torn_write_stays_erased_after_a_failed_call() {
+    const COUNT: usize = 20;
+
+    for seed in 0..30 {
+        let len = Random(seed).below(400) as usize;
+        for (call, disk) in failed_openings(&torn_log(COUNT, len), None).enumerate() {
+            let (mut wal, _) = Wal::open(disk.clone(), options()).expect("opens");
+            for _ in 0..COUNT {
+                let frame = records(&wal.tail(), 2, len);
+                wal.append(&[frame]).and_then(|()| wal.sync()).expect("no fault");
+
+                let opened = Wal::open(disk.crash_keeping(|_| false), options());
+                let (after, _) = opened.unwrap_or_else(|error| panic!("seed {seed}, call {call}: {error}"));
+                assert_eq!(read_all(&after.reader()), read_all(&wal.reader()), "seed {seed}, call {call}");
+            }
+        }
     }
 }

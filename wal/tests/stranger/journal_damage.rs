@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use graven_wal::inspect::{self, EntryInfo};
 use graven_wal::salvage::{Consent, salvage};
-use graven_wal::sim::SimDisk;
+use graven_wal::sim::{Fault, Op, SimDisk};
 use graven_wal::{Disk as _, Journal, JournalError, Options};
 
 use crate::common::{Random, options};
@@ -60,6 +60,21 @@ fn a_salvage_that_copies_items_survives_a_power_failure_at_every_call() {
             return assert!(changes > 20);
         }
     }
+}
+
+#[test]
+fn a_salvage_makes_the_items_durable_that_it_calls_synced() {
+    let running = SimDisk::new(1);
+    let journal = open(&running);
+    journal.append("synced").expect("appends");
+    running.fail_nth(Op::Sync, 1, Fault::Io);
+    journal.append([7; 1000]).expect_err("the sync fails");
+    let disk = running.after_kill();
+    disk.lose("journal");
+
+    salvage(&disk, Consent::AcceptDataLoss).expect("salvages");
+
+    assert_eq!(open(&disk.crash_keeping(|_| false)).range(), 0..2);
 }
 
 #[test]
