@@ -78,7 +78,11 @@ pub fn change_identity<D: Disk>(disk: D, options: Options, to: Identity) -> Resu
     let mut lock = lock(&disk)?;
 
     let change = match pending(&disk)? {
-        Some(change) => change,
+        Some(change) => {
+            // The earlier attempt may have ended before the journal's name was durable.
+            disk.sync_dir().map_err(io_at("sync", 0, 0))?;
+            change
+        }
         None => {
             // Open the log with its old identity first, so that recovery is complete before the
             // change.

@@ -10,6 +10,7 @@ pub(crate) mod scan;
 pub(crate) mod torn_tail;
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::change_identity::{self, JOURNAL, UNFINISHED_JOURNAL};
@@ -500,7 +501,7 @@ fn make_room_for_torn_write<'a, D: Disk>(
     Ok(&prepared[..prepared.len() - deleted])
 }
 
-/// Repairs the end of the log's last segment, `file`. Erases a torn write. Restores a hard state's
+/// Repairs the end of the log's last segment, `file`. Erases torn writes. Restores a hard state's
 /// damaged copy from its intact copy. Rewrites all bytes that may not be synced. The caller must
 /// sync the file.
 fn rewrite_tail<D: Disk>(
@@ -510,9 +511,14 @@ fn rewrite_tail<D: Disk>(
     report: &mut RecoveryReport,
 ) -> Result<(), OpenError> {
     let id = ended.view.id;
+    let mut wiped_to = ended.at;
     if let Ending::Torn { used_to } = ended.ending {
         torn_tail::save(disk, file, id, ended.at, used_to, report)?;
         wipe(file, id, ended.at, used_to)?;
+        wiped_to = used_to;
+    }
+    if !ended.sealed {
+        repeat_earlier_wipes(disk, file, id, wiped_to..ended.capacity)?;
     }
     for (at, bytes) in &ended.repairs {
         file.write_at(*at, bytes).map_err(io_at("write", id, *at))?;
@@ -571,6 +577,32 @@ fn wipe<F: DiskFile>(file: &F, id: u64, at: u64, used_to: u64) -> Result<(), Ope
         next += len as u64;
     }
     Ok(())
+}
+
+/// Erases earlier torn writes again, as far as they lie in the `unused` part of a segment. If the
+/// sync of their erasure has failed, the page cache shows zeros but the device has the records.
+fn repeat_earlier_wipes<D: Disk>(disk: &D, file: &D::File, id: u64, unused: Range<u64>) -> Result<(), OpenError> {
+    // The log must open even if the copies are unreadable or the disk is full.
+    let end = match torn_tail::saved_to(disk, id) {
+        Err(cause) if is_unreadable(&cause) => return Ok(()),
+        end => end.map_err(io_at("read the cut bytes of", id, 0))?.min(unused.end),
+    };
+    if end <= unused.start {
+        return Ok(());
+    }
+
+    match wipe(file, id, unused.start, end) {
+        Err(OpenError::Io { cause, .. }) if is_full(&cause) => Ok(()),
+        wiped => wiped,
+    }
+}
+
+/// Makes the entries at the end of a log durable without opening it.
+pub(crate) fn sync_tail<D: Disk>(disk: &D, ended: &Ended) -> Result<(), OpenError> {
+    let id = ended.view.id;
+    let file = disk.open(&segment_name(id), Some(WriteMode::Buffered)).map_err(io_at("open", id, 0))?;
+    rewrite(disk, &file, id, ended.proven, ended.at)?;
+    file.sync_data().map_err(io_at("sync", id, 0))
 }
 
 fn rewrite<D: Disk>(disk: &D, file: &D::File, id: u64, from: u64, to: u64) -> Result<u64, OpenError> {

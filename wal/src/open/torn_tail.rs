@@ -5,6 +5,8 @@
 //! are found while the disk is full, are appended to the shared file [`CUT_AREA`]. That file is
 //! preallocated, so that a full disk does not keep a node from starting. If a torn write does not
 //! fit even there, a journal gives up spare segments for it. Otherwise the log does not open.
+//!
+//! The copies also tell a later recovery which bytes an earlier one has tried to erase.
 
 use std::io;
 use std::ops::Range;
@@ -95,7 +97,7 @@ pub(crate) fn save<D: Disk>(
     let saved = match saved {
         Err(cause) if is_full(&cause) => {
             name = CUT_AREA.to_owned();
-            append(disk, file, id, from, to)
+            append(disk, file, id, from, to).and_then(|()| disk.sync_dir())
         }
         saved => saved,
     };
@@ -173,8 +175,11 @@ fn append<D: Disk>(disk: &D, file: &D::File, id: u64, from: u64, to: u64) -> io:
     while let Some((stored, end)) = kept_at(&area, at)? {
         if stored == header {
             // A copy of this torn write already exists: an earlier recovery saved the copy, and
-            // crashed before truncating the log.
-            return area.sync_data();
+            // ended before truncating the log. Rewrite the header, in case its sync has failed.
+            return match area.write_at(at, &header) {
+                Err(cause) if !is_full(&cause) => Err(cause),
+                _ => area.sync_data(),
+            };
         }
         at = end;
     }
@@ -191,6 +196,39 @@ fn append<D: Disk>(disk: &D, file: &D::File, id: u64, from: u64, to: u64) -> io:
     area.sync_data()?;
     area.write_at(at, &header)?;
     area.sync_data()
+}
+
+/// The position in the segment `id` at which the furthest of its saved torn writes ends; 0 if there
+/// is none.
+pub(crate) fn saved_to<D: Disk>(disk: &D, id: u64) -> io::Result<u64> {
+    let mut end = 0;
+    for name in disk.list()? {
+        if name == CUT_AREA {
+            end = end.max(saved_in_area_to(&disk.open(CUT_AREA, None)?, id)?);
+        } else if let Some(from) = start_of_copy(&name, id) {
+            end = end.max(from.saturating_add(disk.file_len(&name)?));
+        }
+    }
+    Ok(end)
+}
+
+/// The position at which a torn write began, if `name` is its copy and it was in the segment `id`.
+fn start_of_copy(name: &str, id: u64) -> Option<u64> {
+    let mut numbers = name.strip_prefix(CUT_PREFIX)?.split('-').map(|number| u64::from_str_radix(number, 16).ok());
+    if numbers.next()? == Some(id) { numbers.next()? } else { None }
+}
+
+/// Like [`saved_to`], for the copies in the file [`CUT_AREA`].
+fn saved_in_area_to<F: DiskFile>(area: &F, id: u64) -> io::Result<u64> {
+    let mut end = 0;
+    let mut at = 0;
+    while let Some((header, next)) = kept_at(area, at)? {
+        if number_in(&header, SEGMENT_AT) == id {
+            end = end.max(number_in(&header, FROM_AT).saturating_add(number_in(&header, LEN_AT)));
+        }
+        at = next;
+    }
+    Ok(end)
 }
 
 /// The position after the last torn write saved in the file [`CUT_AREA`].
@@ -216,14 +254,22 @@ fn kept_at<F: DiskFile>(area: &F, at: u64) -> io::Result<Option<([u8; HEADER_BYT
         return Ok(None);
     }
 
-    let mut bytes = [0; 8];
-    bytes.copy_from_slice(&stored[24..32]);
-    let end = at + BLOCK_BYTES + u64::from_le_bytes(bytes).min(len).next_multiple_of(BLOCK_BYTES);
+    let end = at + BLOCK_BYTES + number_in(&stored, LEN_AT).min(len).next_multiple_of(BLOCK_BYTES);
     Ok(Some((stored, end)))
+}
+
+fn number_in(header: &[u8; HEADER_BYTES], at: usize) -> u64 {
+    let mut bytes = [0; 8];
+    bytes.copy_from_slice(&header[at..at + 8]);
+    u64::from_le_bytes(bytes)
 }
 
 /// Size of the header that precedes each saved copy of a torn write in the file [`CUT_AREA`].
 const HEADER_BYTES: usize = 36;
+/// Positions in that header of the torn write's segment id, start and length.
+const SEGMENT_AT: usize = 8;
+const FROM_AT: usize = 16;
+const LEN_AT: usize = 24;
 /// Alignment of headers and data in the file [`CUT_AREA`].
 const BLOCK_BYTES: u64 = 512;
 

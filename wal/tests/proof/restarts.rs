@@ -119,9 +119,16 @@ fn torn_log(count: usize, len: usize) -> SimDisk {
 
 /// The directories that an opening of `start` leaves if one of its calls fails.
 fn failed_openings(start: &SimDisk, capacity: Option<u64>) -> impl Iterator<Item = SimDisk> {
-    (1..).map_while(move |call| {
+    let copy = move || {
         let disk = start.copy();
         disk.full(capacity);
+        disk
+    };
+    let whole = copy();
+    Wal::open(whole.clone(), options()).expect("no fault");
+
+    (1..=whole.changes()).filter_map(move |call| {
+        let disk = copy();
         disk.fail_change(call, Fault::Io);
         Wal::open(disk.clone(), options()).is_err().then_some(disk)
     })

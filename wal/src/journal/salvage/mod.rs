@@ -17,7 +17,7 @@ use crate::error::{Damage, OpenError};
 use crate::format::segment_of;
 use crate::open::recovery::RecordsIn;
 use crate::open::replay::Replay;
-use crate::open::{Surveyed, io_at};
+use crate::open::{Surveyed, io_at, sync_tail};
 use crate::reader::view::UNREADABLE;
 use crate::reader::{LogReader, Shared};
 use crate::repair::TolerantDisk;
@@ -85,6 +85,10 @@ pub(crate) fn salvage<D: Disk>(
     let plan = match cut {
         Ok((plan, work)) if holds(&log, &remains) => {
             if done {
+                if let (None, Some(ended)) = (&work, &replay.ended) {
+                    sync_tail(disk, ended)?;
+                }
+
                 // The state goes first, because it depends on entries that the cut removes.
                 state.synced.tail = replay.tail;
                 replace_state(disk, &state, &quarantine).map_err(io_at("replace the file journal in", 0, 0))?;
