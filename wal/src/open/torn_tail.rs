@@ -199,14 +199,16 @@ fn append<D: Disk>(disk: &D, file: &D::File, id: u64, from: u64, to: u64) -> io:
 }
 
 /// The position in the segment `id` at which the furthest of its saved torn writes ends; 0 if there
-/// is none.
+/// is none. Skips the files that it cannot find, because the operator may delete them.
 pub(crate) fn saved_to<D: Disk>(disk: &D, id: u64) -> io::Result<u64> {
     let mut end = 0;
     for name in disk.list()? {
         if name == CUT_AREA {
             end = end.max(saved_in_area_to(&disk.open(CUT_AREA, None)?, id)?);
-        } else if let Some(from) = start_of_copy(&name, id) {
-            end = end.max(from.saturating_add(disk.file_len(&name)?));
+        } else if let Some(from) = start_of_copy(&name, id)
+            && let Ok(len) = disk.file_len(&name)
+        {
+            end = end.max(from.saturating_add(len));
         }
     }
     Ok(end)

@@ -86,7 +86,8 @@ pub(crate) fn salvage<D: Disk>(
         Ok((plan, work)) if holds(&log, &remains) => {
             if done {
                 if let (None, Some(ended)) = (&work, &replay.ended) {
-                    sync_tail(disk, ended)?;
+                    // The tolerant disk would supply filler for a failed read, to be written back.
+                    sync_tail(disk.inner(), ended)?;
                 }
 
                 // The state goes first, because it depends on entries that the cut removes.
