@@ -135,9 +135,13 @@ fn a_full_follower_sees_that_it_has_room_while_small_appends_go_on() {
         bare.run(&["append", "--batch", "500"], &lines(0, TOO_MANY)).expect(0);
         while reader.event().is_some() {}
     }
+
+    // The node catches up at once, which can fill its disk again between two looks at its state.
+    let times_with_room = || bare.words(3).matches("has room again").count();
+    let before = times_with_room();
     bare.free(3);
     let began = Instant::now();
-    while is_full(&bare, 3) {
+    while is_full(&bare, 3) && times_with_room() == before {
         append();
         assert!(began.elapsed() < PATIENCE / 4, "it still takes its disk for full");
     }
