@@ -85,8 +85,11 @@ pub(crate) fn salvage<D: Disk>(
     let plan = match cut {
         Ok((plan, work)) if holds(&log, &remains) => {
             if done {
-                if let (None, Some(ended)) = (&work, &replay.ended) {
-                    // The tolerant disk would supply filler for a failed read, to be written back.
+                if work.is_none()
+                    && let Some(ended) = &replay.ended
+                {
+                    // Bypass `TolerantDisk`: it returns filler bytes for a failed read, and the
+                    // rewrite would store them.
                     sync_tail(disk.inner(), ended)?;
                 }
 
