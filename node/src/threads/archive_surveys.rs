@@ -98,6 +98,15 @@ mod tests {
     }
 
     #[test]
+    fn a_survey_that_has_stalled_does_not_suspend_archiving() {
+        for survey in all_surveys(Instant::now()) {
+            let mut schedule = SurveySchedule::new(survey.began);
+            schedule.record(survey);
+            assert!(schedule.is_due(survey.ended + Duration::from_secs(30), false), "{survey:?}");
+        }
+    }
+
+    #[test]
     fn only_a_survey_that_finds_no_work_is_followed_by_a_rest() {
         for survey in all_surveys(Instant::now()) {
             let mut schedule = SurveySchedule::new(survey.began);
