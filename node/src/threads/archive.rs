@@ -23,7 +23,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
-use super::archive_surveys::{SURVEY_REST, Survey, SurveySchedule};
+use super::archive_surveys::{Survey, SurveySchedule, rest_after};
 use super::{restart_after_panics, spawn};
 use crate::addresses::peers_file;
 use crate::addresses::peers_file::Peer;
@@ -349,7 +349,7 @@ impl<'a> ArchiveThread<'a> {
         self.reach = Some(KnownReach {
             as_of: found.map(|_| list.as_of()),
             earliest_ms: found.unwrap_or_else(now_ms),
-            next_search: began + began.elapsed() * SURVEY_REST,
+            next_search: Instant::now() + rest_after(began.elapsed()),
         });
     }
 

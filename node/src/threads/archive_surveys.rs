@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 /// The pause after a survey of the log that finds nothing to archive, as a multiple of that
 /// survey's duration.
-pub(super) const SURVEY_REST: u32 = 50;
+const SURVEY_REST: u32 = 50;
+/// Upper limit for that pause, because a stalled disk or host can make a survey very long.
+const SURVEY_REST_MAX: Duration = Duration::from_secs(30);
 /// The pause after a scan of the log, as a multiple of the scan's duration, while a node is running
 /// out of disk space or after archiving has failed. It is much smaller than [`SURVEY_REST`],
 /// because appends may be refused until archiving frees space.
@@ -13,6 +15,11 @@ const URGENT_REST: u32 = 3;
 /// `URGENT_REST` times the last scan's duration, and a stalled disk or host can make that very
 /// long.
 const URGENT_REST_MAX: Duration = Duration::from_secs(5);
+
+/// The pause after a search of the log that is not urgent, and has taken `duration`.
+pub(super) fn rest_after(duration: Duration) -> Duration {
+    (duration * SURVEY_REST).min(SURVEY_REST_MAX)
+}
 
 /// The result of one scan of the log for something to archive.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +63,7 @@ impl SurveySchedule {
         } else if survey.has_disk_pressure || survey.has_failed {
             (duration * URGENT_REST).min(URGENT_REST_MAX)
         } else {
-            duration * SURVEY_REST
+            rest_after(duration)
         };
 
         self.next = survey.ended + rest;
@@ -102,7 +109,7 @@ mod tests {
         for survey in all_surveys(Instant::now()) {
             let mut schedule = SurveySchedule::new(survey.began);
             schedule.record(survey);
-            assert!(schedule.is_due(survey.ended + Duration::from_secs(30), false), "{survey:?}");
+            assert!(schedule.is_due(survey.ended + SURVEY_REST_MAX, false), "{survey:?}");
         }
     }
 
