@@ -175,7 +175,7 @@ impl<D: Disk> Writer<D> {
         self.wal.release_from_now(first_needed);
 
         // After a refusal the intent stays, and the next change tries again.
-        match self.finish_intent() {
+        match self.finish_intent().and_then(|()| self.replace_reserve()) {
             Err(
                 StepError::Write(
                     AppendError::DiskFull { .. } | AppendError::OutOfDescriptors | AppendError::Unreadable { .. },
@@ -199,6 +199,15 @@ impl<D: Disk> Writer<D> {
             self.wal.maybe_end_tied_run()?;
         }
         Ok(self.store(State { intended_end: None, ..self.state.clone() })?)
+    }
+
+    /// Allocates a new reserve segment if a truncation or a reset has used it. This cannot wait for
+    /// the housekeeping: if other files fill the disk first, no trim could make room.
+    fn replace_reserve(&mut self) -> Result<(), StepError> {
+        if !self.wal.has_reserve() {
+            self.wal.prepare(0)?;
+        }
+        Ok(())
     }
 
     /// Builds the entry that makes the log end before item `end`.
