@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 /// The pause after a survey of the log that finds nothing to archive, as a multiple of that
 /// survey's duration.
 const SURVEY_REST: u32 = 50;
-/// Upper limit for that pause, because a stalled disk or host can make a survey very long.
+/// Maximum pause between two surveys of the log. Without it, one stall of the disk or the host
+/// would suspend archiving for [`SURVEY_REST`] times as long.
 const SURVEY_REST_MAX: Duration = Duration::from_secs(30);
 /// The pause after a scan of the log, as a multiple of the scan's duration, while a node is running
 /// out of disk space or after archiving has failed. It is much smaller than [`SURVEY_REST`],
@@ -16,7 +17,7 @@ const URGENT_REST: u32 = 3;
 /// long.
 const URGENT_REST_MAX: Duration = Duration::from_secs(5);
 
-/// The pause after a search of the log that is not urgent, and has taken `duration`.
+/// How long to wait before the next background scan of the log, if the last one took `duration`.
 pub(super) fn rest_after(duration: Duration) -> Duration {
     (duration * SURVEY_REST).min(SURVEY_REST_MAX)
 }

@@ -201,8 +201,9 @@ impl<D: Disk> Writer<D> {
         Ok(self.store(State { intended_end: None, ..self.state.clone() })?)
     }
 
-    /// Allocates a new reserve segment if a truncation or a reset has used it. This cannot wait for
-    /// the housekeeping: if other files fill the disk first, no trim could make room.
+    /// Allocates a spare segment if none is left, as after a truncation that has used the last one.
+    /// A journal needs that spare to free space on a full disk, and other programs may fill the
+    /// disk before the background allocation runs.
     fn replace_reserve(&mut self) -> Result<(), StepError> {
         if !self.wal.has_reserve() {
             self.wal.prepare(0)?;
