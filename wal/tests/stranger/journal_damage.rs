@@ -9,6 +9,7 @@ use graven_wal::{Disk as _, Journal, JournalError, Options};
 
 use crate::common::{Random, options};
 use crate::for_seeds;
+use crate::hooked_disk::Hooked;
 use crate::journal::{Call, Model, open};
 
 const FIRST_SEGMENT: &str = "0000000000000001.seg";
@@ -64,11 +65,20 @@ fn a_salvage_that_copies_items_survives_a_power_failure_at_every_call() {
 
 #[test]
 fn a_salvage_makes_the_items_durable_that_it_calls_synced() {
+    const ITEM: [u8; 1000] = [7; 1000];
     let running = SimDisk::new(1);
-    let journal = open(&running);
+    let inner = running.clone();
+    // The fault waits for the item's write, because the journal also syncs in the background.
+    let hooked = Hooked::new(running.clone(), move |op| {
+        let bytes = inner.bytes_of(FIRST_SEGMENT).unwrap_or_default();
+        if op == Op::Sync && bytes.windows(ITEM.len()).any(|window| window == ITEM) {
+            inner.fail_nth(Op::Sync, 1, Fault::Io);
+        }
+    });
+
+    let journal = open(&hooked);
     journal.append("synced").expect("appends");
-    running.fail_nth(Op::Sync, 1, Fault::Io);
-    journal.append([7; 1000]).expect_err("the sync fails");
+    journal.append(ITEM).expect_err("the sync fails");
     let disk = running.after_kill();
     disk.lose("journal");
 
