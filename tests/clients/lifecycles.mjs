@@ -286,6 +286,24 @@ const checks = {
     assert.equal(count, 40);
   },
 
+  async aLeaseCountsFromItsRequest(name) {
+    await client.stream(name).append("job");
+    let rival;
+    const late = async (...request) => {
+      const response = await fetch(...request);
+      if (String(request[0]).includes("/v1/work/") && !rival) {
+        rival = client.stream(name).work("w", { lease: HOUR, wait: timeout }).next();
+        await rival;
+      }
+      return response;
+    };
+
+    const tasks = new Client(url, { timeout, fetch: late }).stream(name).work("w", { lease: 1000, wait: 0 });
+    assert.ok((await tasks.next()).done, "two workers have the record");
+    assert.equal((await rival).value.attempt, 2);
+    await (await rival).value.ack();
+  },
+
   async abortedCallsLeaveTheQueue(name) {
     const stop = new AbortController();
     const calls = Array.from({ length: 200 }, () => client.get(name, { signal: stop.signal }));

@@ -371,6 +371,20 @@ async def a_reader_that_never_awaits_lets_timers_run(name: str) -> None:
 
 
 @check
+async def a_lease_counts_from_its_request(name: str) -> None:
+    client.stream(name).create()
+    taking = asyncio.ensure_future(anext(async_client.stream(name).work("w", lease=1, wait=2), None))
+    # The check also passes if this is too short for the request to leave, but then proves less.
+    await asyncio.sleep(0.5)
+
+    # These calls block the event loop until the first lease has ended.
+    client.stream(name).append("job")
+    rival = next(client.stream(name).work("w", lease=HOUR, wait=PATIENCE_S))
+    assert await taking is None, "two workers have the record"
+    rival.ack()
+
+
+@check
 async def cancelled_calls_leave_the_queue(name: str) -> None:
     calls = [asyncio.create_task(async_client.get(name)) for _ in range(200)]
     await asyncio.sleep(0)

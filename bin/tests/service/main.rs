@@ -10,5 +10,12 @@ mod busy;
 mod extremes;
 mod findings;
 mod limits;
+mod loads;
 mod sessions;
 mod workers;
+
+/// How long the random tests go on with new seeds. With 0, each runs one short round.
+fn service_seconds() -> u64 {
+    let default = if graven_test_support::is_long() { 300 } else { 0 };
+    std::env::var("GRAVEN_SERVICE_SECONDS").map_or(default, |text| text.parse().expect("a number"))
+}

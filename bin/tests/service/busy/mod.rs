@@ -22,7 +22,6 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use graven_test_support::is_long;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::runtime::Builder;
@@ -34,6 +33,7 @@ use self::residents::Residents;
 use self::state::Service;
 use crate::common::{Dev, SMALL_SEGMENTS, connect, seed};
 use crate::findings::{Findings, locked, thread_name};
+use crate::service_seconds;
 
 /// The timeout of the service's client.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -54,8 +54,7 @@ const SLOW: Pace = Pace { node_faults: 4, phase: Duration::from_secs(20), max_ga
 
 #[test]
 fn calls_on_one_client_are_independent() {
-    let default_seconds = if is_long() { 300 } else { 0 };
-    let seconds = std::env::var("GRAVEN_SERVICE_SECONDS").map_or(default_seconds, |text| text.parse().unwrap());
+    let seconds = service_seconds();
     let pace = if seconds == 0 { QUICK } else { SLOW };
     let findings = Findings::with_panics();
     let began = Instant::now();
