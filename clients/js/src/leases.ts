@@ -8,17 +8,25 @@ const ENDED = ["conflict", "session_expired", "not_found"];
 /** A hold or a session. It is renewed in the background until each `start` has had its `stop`. */
 export class Lease {
   hasEnded = false;
-  #renewed = performance.now();
+  #renewed: number;
   #due: number;
   #users = 0;
   #timer?: ReturnType<typeof setTimeout>;
 
+  /** The lease counts from `asked`, when its request began. */
   constructor(
     private readonly nodes: Nodes,
     private readonly durationMs: number,
     private readonly renewal: Request,
+    asked: number,
   ) {
-    this.#due = this.#renewed + durationMs / 3;
+    this.#renewed = asked;
+    this.#due = asked + durationMs / 3;
+  }
+
+  /** Whether a third of the lease has passed without a renewal. */
+  get isDue(): boolean {
+    return performance.now() >= this.#due;
   }
 
   get isLost(): boolean {

@@ -65,10 +65,11 @@ class Session {
     private readonly nodes: Nodes,
     readonly number: number,
     ttl: number,
+    asked: number,
   ) {
     const path = `/v1/sessions/${number}`;
     this.#ending = { method: "DELETE", path, timeoutMs: ttl };
-    this.lease = new Lease(nodes, ttl, { method: "PUT", path });
+    this.lease = new Lease(nodes, ttl, { method: "PUT", path }, asked);
     this.lease.start();
   }
 
@@ -132,7 +133,8 @@ class Claim {
 
   async #claimInSession(): Promise<Grant> {
     const opening = { method: "POST", path: "/v1/sessions", query: { ttl: duration(this.#ttl) }, signal: this.#signal };
-    const session = this.#adopt((await this.nodes.send(opening)).json<Claimed>(["session"]));
+    const asked = performance.now();
+    const session = this.#adopt((await this.nodes.send(opening)).json<Claimed>(["session"]), asked);
 
     let isQueued = false;
     for (const waitMs of waits(this.#end - performance.now())) {
@@ -148,9 +150,10 @@ class Claim {
   /** Lets each request open its own session, which stays unknown if the answer is lost. */
   async #claimAtOlderNode(): Promise<Grant> {
     for (const waitMs of waits(this.#end - performance.now())) {
+      const asked = performance.now();
       try {
         const claimed = await this.#send({ ttl: duration(this.#ttl) }, waitMs);
-        if (claimed.fence !== undefined) return { session: this.#adopt(claimed), fence: claimed.fence };
+        if (claimed.fence !== undefined) return { session: this.#adopt(claimed, asked), fence: claimed.fence };
       } catch (error) {
         this.#hasOrphan ||= error instanceof GravenError && error.outcome === "unknown";
         if (!hasCode(error, "conflict")) throw error;
@@ -159,8 +162,8 @@ class Claim {
     throw this.#stillHeld();
   }
 
-  #adopt({ session }: Claimed): Session {
-    this.#session = new Session(this.nodes, session, this.#ttl);
+  #adopt({ session }: Claimed, asked: number): Session {
+    this.#session = new Session(this.nodes, session, this.#ttl, asked);
     return this.#session;
   }
 

@@ -51,7 +51,7 @@ export class Task extends StoredRecord {
   #isClaimed = false;
   #isFinished = false;
 
-  private constructor(worker: Worker, first: TaskLine, lines: TaskLine[]) {
+  private constructor(worker: Worker, first: TaskLine, lines: TaskLine[], asked: number) {
     super(first);
     this.attempt = first.attempt;
     this.records = lines.map((line) => new StoredRecord(line));
@@ -60,7 +60,7 @@ export class Task extends StoredRecord {
     this.#offsets = lines.map((line) => line.offset);
 
     const renewal = this.#request("extend", { lease: duration(worker.lease) });
-    this.#lease = new Lease(worker.writer.nodes, worker.lease, renewal);
+    this.#lease = new Lease(worker.writer.nodes, worker.lease, renewal, asked);
   }
 
   /** @internal Each take has a number, so that a repeated one returns the same records. */
@@ -75,7 +75,10 @@ export class Task extends StoredRecord {
       let task;
       for (const waitMs of waits(wait)) {
         signal?.throwIfAborted();
-        task = await Task.#take(worker, { query: { ...shared, take: take++ }, waitMs, signal });
+        const query = { ...shared, take: take++ };
+        task = await Task.#take(worker, { query, waitMs, signal });
+        // The answer may be old. Repeating the take renews the lease, or shows that it was lost.
+        if (task && task.#lease.isDue) task = await Task.#take(worker, { query, signal });
         if (task) break;
       }
       if (!task) return;
@@ -92,10 +95,11 @@ export class Task extends StoredRecord {
   }
 
   static async #take(worker: Worker, terms: Partial<Request>): Promise<Task | undefined> {
+    const asked = performance.now();
     try {
       const answer = await worker.writer.nodes.send({ method: "POST", path: worker.path, writes: true, ...terms });
       const lines = answer.lines<TaskLine>(["hold"]);
-      return lines[0] && new Task(worker, lines[0], lines);
+      return lines[0] && new Task(worker, lines[0], lines, asked);
     } catch (error) {
       // An aborted take may have got records. Repeating it tells which.
       if (terms.signal?.aborted) {

@@ -16,14 +16,14 @@ WAIT_S = 5.0
 
 
 class Lease:
-    """A hold or a session, as far as its owner knows."""
+    """A hold or a session, as far as its owner knows. It counts from `asked`, when its request began."""
 
-    def __init__(self, duration: Duration, renewal: Request[None]) -> None:
+    def __init__(self, duration: Duration, renewal: Request[None], asked: float) -> None:
         self._duration_s = seconds(duration)
         # A node that hangs must leave enough of the lease for the other nodes.
         attempt_s = min(ATTEMPT_S, self._duration_s / 4)
         self._renewal = replace(renewal, attempt_s=attempt_s, timeout_s=self._duration_s, kind=Kind.RENEWAL)
-        self._renewed = time.monotonic()
+        self._renewed = asked
         self._due = self._renewed + self._duration_s / 3
         self.has_ended = False
 
@@ -31,13 +31,18 @@ class Lease:
     def is_lost(self) -> bool:
         return self.has_ended or time.monotonic() > self._renewed + self._duration_s
 
+    @property
+    def is_due(self) -> bool:
+        """Whether a third of the lease has passed without a renewal."""
+        return time.monotonic() >= self._due
+
     def keep(self, transport: Transport) -> Job[None]:
         """Renews the lease until the job is cancelled. Several such jobs share the renewals."""
 
         async def run() -> None:
             while not self.has_ended:
                 await transport.runtime.sleep(max(self._due - time.monotonic(), 0))
-                if not self.has_ended and time.monotonic() >= self._due:
+                if not self.has_ended and self.is_due:
                     with contextlib.suppress(Error):
                         await self.renew(transport)
 

@@ -16,11 +16,11 @@ CLAIM_ATTEMPT_S = 4.0
 class LockSession:
     """A session that is renewed until `end`."""
 
-    def __init__(self, transport: Transport, number: int, ttl: Duration) -> None:
+    def __init__(self, transport: Transport, number: int, ttl: Duration, asked: float) -> None:
         self.number = number
         self.fence: int | None = None
         path = f"/v1/sessions/{number}"
-        self.lease = Lease(ttl, Request("PUT", path, {}, lambda _: None))
+        self.lease = Lease(ttl, Request("PUT", path, {}, lambda _: None), asked)
         self._transport = transport
         self._ending = Request("DELETE", path, {}, lambda _: None, timeout_s=seconds(ttl))
         self._renewer = self.lease.keep(transport)
@@ -100,7 +100,8 @@ class Claim:
     async def _claim_in_session(self) -> LockSession:
         query = {"ttl": duration_text(self._ttl)}
         opening = Request("POST", "/v1/sessions", query, lambda response: int(response.json()["session"]))
-        session = self._session = LockSession(self._transport, await self._transport.send(opening), self._ttl)
+        asked = time.monotonic()
+        session = self._session = LockSession(self._transport, await self._transport.send(opening), self._ttl, asked)
 
         for number, wait_s in enumerate(waits(self._end)):
             request = self._request({"session": session.number}, wait_s)
@@ -126,6 +127,7 @@ class Claim:
     async def _claim_at_older_node(self) -> LockSession:
         """Lets each request open its own session, which stays unknown if the answer is lost."""
         for wait_s in waits(self._end):
+            asked = time.monotonic()
             try:
                 answer = await self._transport.send(self._request({"ttl": duration_text(self._ttl)}, wait_s))
             except Error as error:
@@ -133,7 +135,7 @@ class Claim:
                 if error.code != "conflict":
                     raise
             else:
-                self._session = LockSession(self._transport, answer["session"], self._ttl)
+                self._session = LockSession(self._transport, answer["session"], self._ttl, asked)
                 self._session.fence = answer["fence"]
                 return self._session
         raise self._still_held()

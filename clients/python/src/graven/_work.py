@@ -2,6 +2,7 @@
 
 import functools
 import json
+import time
 import uuid
 from dataclasses import dataclass, replace
 
@@ -11,7 +12,6 @@ from ._leases import Lease, end_of, waits
 from ._readers import Source
 from ._records import Record
 from ._requests import Duration, Request, duration_text, parse_lines, segment
-from ._responses import Response
 from ._results import Committed, Error, Json
 from ._runtime import Job
 from ._transactions import Transaction, partition_name
@@ -32,7 +32,7 @@ class _Block:
 class Hold:
     """The records of one take."""
 
-    def __init__(self, worker: "Worker", lines: list[Json]) -> None:
+    def __init__(self, worker: "Worker", lines: list[Json], asked: float) -> None:
         self.first_line = lines[0]
         self.records = [Record(line) for line in lines]
         self.is_finished = False
@@ -42,7 +42,7 @@ class Hold:
         self._offsets = [record.offset for record in self.records]
         self._query = {**worker.target, "partition": self.records[0].partition, "hold": lines[0]["hold"]}
         self._blocks: list[_Block] = []
-        self.lease = Lease(worker.lease, self._request("extend", {"lease": duration_text(worker.lease)}))
+        self.lease = Lease(worker.lease, self._request("extend", {"lease": duration_text(worker.lease)}), asked)
 
     def claim(self) -> None:
         if self.unclaimed:
@@ -195,15 +195,23 @@ class Worker(Source[Hold]):
 
     async def _take(self, transport: Transport, wait_s: float) -> Hold | None:
         query = {**self._terms, "worker": self._name, "take": self._number}
-        take = Request("POST", self.path, query, self._parse, writes=True)
+        take = Request("POST", self.path, query, parse_lines, writes=True)
+
+        async def ask(wait_s: float) -> Hold | None:
+            asked = time.monotonic()
+            lines = await transport.send(replace(take, wait_s=wait_s))
+            return Hold(self, lines, asked) if lines else None
 
         async def undo() -> None:
-            if hold := await transport.send(take):
+            if hold := await ask(0):
                 await hold.give_back(transport)
 
         try:
             self._is_waiting = True
-            hold = await transport.send(replace(take, wait_s=wait_s))
+            hold = await ask(wait_s)
+            # The answer may be old. Repeating the take renews the lease, or shows that it was lost.
+            if hold and hold.lease.is_due:
+                hold = await ask(0)
         except BaseException as error:
             if not isinstance(error, Error) or (error.is_temporary and error.outcome == "unknown"):
                 self._interrupted = Cleanup(transport, undo)
@@ -214,10 +222,6 @@ class Worker(Source[Hold]):
 
         self._number += 1
         return hold
-
-    def _parse(self, response: Response) -> Hold | None:
-        lines = parse_lines(response)
-        return Hold(self, lines) if lines else None
 
 
 class TaskState(Record):
