@@ -19,9 +19,12 @@ fn records(from: u64, count: u64) -> Vec<u8> {
     (from..from + count).flat_map(|number| record(number).into_bytes()).collect()
 }
 
+/// On a busy machine, all records of a command can form one entry, and so one segment. Small
+/// commands keep those segments within what the tests allow for.
 fn append(dev: &Dev, from: u64, count: u64) {
-    for from in (from..from + count).step_by(500) {
-        dev.run_with(&["append", "--batch", "20"], &records(from, 500)).expect(0);
+    let end = from + count;
+    for from in (from..end).step_by(125) {
+        dev.run_with(&["append", "--batch", "20"], &records(from, 125.min(end - from))).expect(0);
     }
 }
 
