@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use graven::{If, Outcome, Start};
-use tokio::time::timeout;
+use graven::{Client, ClientConfig, If, Outcome, Start};
 
 use crate::common::{Dev, SMALL_SEGMENTS, connect};
 
-/// Half of the client's timeout: a refusal must not wait for the timeout.
-const PROMPTLY: Duration = Duration::from_secs(30);
+/// The timeout of the client that waits for room in vain.
+const SHORT: Duration = Duration::from_secs(5);
 
 #[tokio::test]
 async fn a_subscription_beyond_a_low_limit_names_the_setting() {
@@ -27,14 +26,16 @@ async fn exceed_limit(connections: usize) {
     // A node admits two subscriptions for each connection, and gives one client three quarters.
     let mut subscriptions = Vec::new();
     for number in 0..connections * 2 * 3 / 4 {
-        match timeout(PROMPTLY, client.subscribe(Start::End)).await {
-            Ok(Ok(subscription)) => subscriptions.push(subscription),
-            other => panic!("subscription {number} is within the limit: {other:?}"),
+        match client.subscribe(Start::End).await {
+            Ok(subscription) => subscriptions.push(subscription),
+            Err(error) => panic!("subscription {number} is within the limit: {error}"),
         }
     }
 
-    let answer = timeout(PROMPTLY, client.subscribe(Start::End)).await.expect("a prompt answer");
-    let error = answer.expect_err("a refusal");
+    let mut config = ClientConfig::load(&dev.client).expect("a client's file");
+    config.timeout = SHORT;
+    let late = Client::lazy(config).expect("a client");
+    let error = late.subscribe(Start::End).await.expect_err("a refusal");
     assert!(error.to_string().contains("limits.connections"), "{error}");
     assert_eq!(error.outcome(), Outcome::Refused);
     client.put("key", "value", If::Any).await.expect("requests still get through");

@@ -20,7 +20,7 @@ use super::calls::Budget;
 use super::calls::runtime::vanished;
 use super::connection::link::{Link, TransportChoice};
 use super::connection::pool::ConnectionPool;
-use super::connection::rotation::{LIMIT_PATIENCE, Rotation};
+use super::connection::rotation::Rotation;
 use super::connection::seats::Seat;
 use super::requests::send_once::{Reply, send_once};
 use super::subscription::reader::SILENCE_TIMEOUT;
@@ -81,7 +81,7 @@ impl Client {
     /// retried, because that could overwrite another client's later change.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the change.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>, condition: If) -> Result<u64, RequestError> {
         let write =
             KeyWrite { key: key.to_owned(), value: Some(value.into()), expected: condition.expected(), lease: None };
@@ -95,7 +95,7 @@ impl Client {
     /// As [`Client::put`].
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the change.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn delete(&self, key: &str, condition: If) -> Result<u64, RequestError> {
         let write = KeyWrite { key: key.to_owned(), value: None, expected: condition.expected(), lease: None };
         Ok(self.inner.change_key(&write).await?)
@@ -118,7 +118,7 @@ impl Client {
     /// more than 1,024, or two of the same key; `too_large` beyond 2 MiB in all.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the changes.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn apply(&self, changes: impl IntoIterator<Item = Change>) -> Result<u64, RequestError> {
         self.run(&ApplyChanges(changes.into_iter().collect())).await
     }
@@ -405,7 +405,6 @@ impl Position {
         mut stream: WatchStream,
         changes: mpsc::Sender<Result<KeyChange, RequestError>>,
     ) {
-        let mut limit_patience = LIMIT_PATIENCE;
         let mut is_accepted = false;
         loop {
             let failure = match next_reply(&inner.pool, &stream.seat.link, &mut stream.recv).await {
@@ -426,7 +425,6 @@ impl Position {
             };
 
             if std::mem::take(&mut is_accepted) {
-                limit_patience = inner.pool.timeout;
                 self.nodes = Rotation::default();
                 self.nodes.on_attempt(&stream.seat.link.name);
             } else {
@@ -436,7 +434,7 @@ impl Position {
             drop(stream);
 
             let is_temporary = matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout);
-            let connected = match self.nodes.check_limit(limit_patience) {
+            let connected = match self.nodes.check_limit(inner.pool.timeout) {
                 Ok(()) if is_temporary => self.connect(&inner).await,
                 Ok(()) => Err(failure),
                 Err(limit) => Err(limit),

@@ -26,7 +26,6 @@
 //!   will not happen, otherwise *unknown*.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 pub use graven_frame::RecordError;
@@ -49,7 +48,6 @@ pub use graven_protocol::{
     Spread, Stage, StageTimes,
 };
 use graven_protocol::{Request, Response};
-use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -57,10 +55,11 @@ pub use self::append::AppendOptions;
 pub use self::append::appender::{AckStream, AppendSender, Appender};
 pub use self::append::batch::{Batch, IntoBatch};
 use self::append::conditional::Conditionals;
-use self::append::lane::Lane;
-use self::append::stream::Sessions;
+use self::append::lane::Lanes;
+use self::append::sessions::Sessions;
 pub use self::append::topic_writer::TopicWriter;
 pub use self::backup::{BackupHead, BackupStream};
+use self::calls::queue::Queue;
 pub use self::config::{ClientConfig, ConfigError};
 use self::connection::link::TransportChoice;
 use self::connection::pool::ConnectionPool;
@@ -69,7 +68,7 @@ pub use self::cursors::stream::StreamCursor;
 pub use self::cursors::topic::TopicCursor;
 pub use self::error::{AppendError, ConnectError, RequestError, StreamError, SubscribeError};
 pub use self::keys::*;
-use self::locks::lease::LeaseJob;
+use self::locks::lease::LeaseJobs;
 pub use self::locks::lease::since_boot;
 pub use self::locks::{Held, Leader, Leaders, Session};
 pub use self::record::{AsRecord, IntoRecord, NewRecord};
@@ -80,8 +79,8 @@ pub use self::streams::NamedStream;
 pub use self::subscription::entry_records::{BorrowedRecord, Record, Records, RecordsIter};
 pub use self::subscription::options::SubscribeOptions;
 pub use self::subscription::{Item, Subscription};
+use self::transactions::TRANSACTIONS_MAX;
 pub use self::transactions::Transaction;
-use self::transactions::TransactionSessions;
 pub use self::work::{Task, Work, WorkOptions};
 use crate::in_process::InProcess;
 use crate::task;
@@ -91,6 +90,7 @@ pub use crate::transport::Mtu;
 mod append;
 mod backup;
 mod calls;
+mod closing;
 mod config;
 mod connection;
 mod cursors;
@@ -99,6 +99,7 @@ mod keys;
 mod locks;
 mod record;
 mod requests;
+mod session_pool;
 mod snapshots;
 mod status;
 mod streams;
@@ -108,7 +109,8 @@ mod transactions;
 mod work;
 
 /// A connection to a cluster. Clones share the connection, which is closed when the last clone is
-/// dropped.
+/// dropped. Appends that were sent, and the release of dropped locks, get up to one timeout to
+/// finish before that, provided that the runtime keeps running.
 ///
 /// One client can serve all tasks of a program. A call that waits, fails, is cancelled or is no
 /// longer polled neither blocks another call nor changes its answer. The client's own tasks run on
@@ -133,20 +135,11 @@ pub(crate) struct Inner {
     pool: Arc<ConnectionPool>,
     sessions: Arc<Sessions>,
     max_record_bytes: usize,
-    window_bytes: usize,
-    /// The cluster's feature level, cached from the last time that the client asked; 0 before the
-    /// first time.
-    feature_level: AtomicU32,
-    /// The append session shared by all unconditional appends to the log.
-    plain: Arc<Lane>,
-    /// The append session shared by all unconditional appends to named streams.
-    of_streams: Arc<Lane>,
+    lanes: Arc<Lanes>,
     conditional: Conditionals,
-    transactions: TransactionSessions,
-    /// Jobs for the task that renews leases. The channel needs no bound, because each session or
-    /// lock causes at most two jobs.
-    lease_jobs: mpsc::UnboundedSender<LeaseJob>,
-    tasks: [AbortHandle; 2],
+    transactions: Arc<Queue>,
+    leases: LeaseJobs,
+    tasks: Vec<AbortHandle>,
 }
 
 impl Inner {
@@ -206,27 +199,24 @@ impl Client {
     }
 
     fn start(config: &ClientConfig, pool: Arc<ConnectionPool>) -> Client {
-        let sessions = Arc::new(Sessions::default());
-        let (lease_jobs, jobs) = mpsc::unbounded_channel();
+        let sessions = Sessions::new(pool.clone(), config.window_bytes);
+        let lanes = Lanes::new(pool.clone(), sessions.clone());
+        let (leases, jobs) = LeaseJobs::new();
 
-        // Unlike the client's other tasks, the lease task is not aborted: it ends with its channel.
-        task::spawn(locks::lease::renew_leases(pool.clone(), jobs));
-        let tasks = [
+        let tasks = vec![
+            task::spawn(locks::lease::renew_leases(pool.clone(), jobs)).abort_handle(),
             task::spawn(pool.clone().maintain()).abort_handle(),
-            task::spawn(append::stream::run(pool.clone(), sessions.clone())).abort_handle(),
+            task::spawn(append::stream::run(pool.clone(), sessions.clone(), lanes.clone())).abort_handle(),
         ];
 
         let inner = Inner {
             pool,
             sessions,
             max_record_bytes: config.max_record_bytes.min(graven_frame::MAX_RECORD_BYTES),
-            window_bytes: config.window_bytes,
-            feature_level: AtomicU32::new(0),
-            plain: Arc::default(),
-            of_streams: Arc::default(),
+            lanes,
             conditional: Conditionals::default(),
-            transactions: TransactionSessions::default(),
-            lease_jobs,
+            transactions: Queue::new(TRANSACTIONS_MAX),
+            leases,
             tasks,
         };
         Client { inner: Arc::new(inner) }
@@ -300,7 +290,7 @@ impl Client {
     /// `forbidden`.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the trim.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn trim(&self, before: u64) -> Result<u64, RequestError> {
         match self.inner.pool.ask_leader(&Request::Trim { before }).await? {
             Response::Trimmed { first_offset } => Ok(first_offset),
@@ -329,7 +319,7 @@ impl Client {
     /// change does not end; `forbidden`.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the change.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn change_members(&self, change: &MemberChange) -> Result<(), RequestError> {
         let request = match change.clone() {
             MemberChange::Move { name, peer_address, client_address } => {
@@ -428,13 +418,6 @@ impl Client {
     pub async fn close(&self) {
         self.inner.pool.close();
         self.inner.pool.closed().await;
-    }
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        self.tasks.iter().for_each(AbortHandle::abort);
-        self.pool.close();
     }
 }
 

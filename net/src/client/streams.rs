@@ -427,7 +427,7 @@ impl NamedStream {
     async fn check_first(&self, batch: &Batch, options: AppendOptions) -> Result<FirstAppend, Failure> {
         let unopened = StreamMark { id: 0, name: self.name().into() };
         unopened.check(batch, options)?;
-        self.inner.check_meta(batch, Conditions::of(options, Some(&unopened))).await?;
+        self.inner.pool.check_meta(batch, Conditions::of(options, Some(&unopened))).await?;
 
         let lock = if let Fence::Lock(token) = Fence::decode(options.fence) { Some(token) } else { None };
         let bytes = batch.len_bytes() as u32;
@@ -441,7 +441,7 @@ impl NamedStream {
     /// As [`Client::append`]; `closed`; `not_found` when the stream was removed.
     ///
     /// # Cancel safety
-    /// As [`Client::append`].
+    /// As [`Client::append`]. A handle's first append also waits for the stream's id.
     pub async fn append(&self, records: impl IntoBatch) -> Result<Ack, AppendError> {
         self.append_with(records, AppendOptions::default()).await
     }
@@ -454,7 +454,7 @@ impl NamedStream {
     /// As [`NamedStream::append`].
     ///
     /// # Cancel safety
-    /// As [`Client::append`].
+    /// As [`Client::append_with`].
     pub async fn append_with(&self, records: impl IntoBatch, options: AppendOptions) -> Result<Ack, AppendError> {
         let batch = records.into_batch().check(self.inner.max_record_bytes())?;
         if options == AppendOptions::default() && self.shared.id.get().is_some() && self.shared.opening.has_room() {
@@ -466,7 +466,7 @@ impl NamedStream {
     /// Lines up an unconditional append on a handle that has its stream's id.
     pub(super) fn submit(&self, batch: Batch) -> Result<Answer, Failure> {
         let id = *self.shared.id.get().expect("the caller has opened the stream");
-        self.inner.of_streams.submit(&self.inner, self.addressed(id, batch, AppendOptions::default())?)
+        self.inner.submit(self.addressed(id, batch, AppendOptions::default())?)
     }
 
     fn addressed(&self, id: u64, batch: Batch, options: AppendOptions) -> Result<Append, Failure> {
@@ -481,13 +481,15 @@ impl NamedStream {
         let stream = self.clone();
         if options == AppendOptions::default() {
             let opening = self.shared.opening.line_up(1);
-            return Box::pin(async move { stream.append_in_turn(opening.await, None, batch, options).await });
+            return Box::pin(async move { stream.append_in_turn(Some(opening.await), None, batch, options).await });
         }
 
         let turn = self.inner.conditional.line_up(Some(self.name()));
         Box::pin(async move {
             let turn = turn.await;
-            stream.append_in_turn(stream.shared.opening.line_up(1).await, Some(turn), batch, options).await
+            let is_open = stream.shared.id.get().is_some();
+            let opening = if is_open { None } else { Some(stream.shared.opening.line_up(1).await) };
+            stream.append_in_turn(opening, Some(turn), batch, options).await
         })
     }
 
@@ -495,7 +497,7 @@ impl NamedStream {
     /// calls wait for the answer, because a refusal undoes the creation.
     async fn append_in_turn(
         &self,
-        opening: Place,
+        opening: Option<Place>,
         turn: Option<Turn>,
         batch: Batch,
         options: AppendOptions,
@@ -508,12 +510,12 @@ impl NamedStream {
         }
 
         // A conditional append is ordered by its turn, so it must not hold up plain ones.
-        let mut opening = Some(opening).filter(|_| is_new || turn.is_none());
+        let mut opening = opening.filter(|_| is_new || turn.is_none());
         let appended = async {
             let append = self.addressed(id, batch, options)?;
             let answer = match turn {
                 Some(turn) => turn.submit(&self.inner, append).await?,
-                None => self.inner.of_streams.submit(&self.inner, append)?,
+                None => self.inner.submit(append)?,
             };
             if !is_new {
                 opening = None;
@@ -539,7 +541,7 @@ impl NamedStream {
     /// As [`Client::appender`].
     pub async fn appender(&self) -> Result<Appender, AppendError> {
         let mark = StreamMark { id: self.open_in_turn(None).await?, name: self.name().into() };
-        let session = self.inner.open_session().await?;
+        let session = self.inner.sessions.open().await?;
         Ok(Appender::new(self.inner.clone(), session, Some(mark)))
     }
 

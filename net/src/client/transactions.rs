@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_core::future::BoxFuture;
 use graven_frame::GroupHeaderSpec;
@@ -17,15 +17,16 @@ use graven_protocol::scheduled::{Due, Placement};
 use graven_protocol::topics::partition_name;
 use graven_protocol::transactions::{Committed, Line, PackedRecords, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
-use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
+use graven_protocol::{ErrorCode, Failure, Outcome};
+use tokio::time::Instant;
 
-use super::calls::queue::Queue;
-use super::{Batch, Client, Held, Inner, IntoBatch, RequestError, unexpected};
-use crate::lock::lock;
+use super::calls::progress;
+use super::session_pool::{IdleSession, Priority};
+use super::{Batch, Client, Held, Inner, IntoBatch, RequestError};
 
 /// Maximum number of transactions that a client has in flight, each in its own session. It is half
 /// of a node's limit on concurrent requests per client.
-const IN_FLIGHT_MAX: usize = 32;
+pub(super) const TRANSACTIONS_MAX: usize = 32;
 
 /// Appends, changes and conditions that [`Client::transact`] commits together. Conditions refer to
 /// the state before the transaction. Each builder call adds a *line*; errors refer to lines by
@@ -178,29 +179,9 @@ impl Client {
     /// there is no leader, or the cluster's feature level is below 10.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the transaction.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn transact(&self, transaction: Transaction) -> Result<Committed, RequestError> {
         Ok(self.inner.transact(transaction).await?)
-    }
-}
-
-/// A client's sessions for transactions.
-#[derive(Debug)]
-pub(super) struct TransactionSessions {
-    idle: Mutex<Vec<IdleSession>>,
-    queue: Arc<Queue>,
-}
-
-/// A session that has no transaction in flight.
-#[derive(Debug)]
-struct IdleSession {
-    id: u64,
-    next_sequence: u64,
-}
-
-impl Default for TransactionSessions {
-    fn default() -> TransactionSessions {
-        TransactionSessions { idle: Mutex::default(), queue: Queue::new(IN_FLIGHT_MAX) }
     }
 }
 
@@ -218,7 +199,7 @@ impl Inner {
             }
 
             let inner = self.clone();
-            let turn = self.transactions.queue.line_up(1);
+            let turn = self.transactions.line_up(1);
             let commit = async move {
                 let _place = turn.await;
                 inner.commit(inner.place(lines, &topic_lines).await?).await
@@ -227,23 +208,20 @@ impl Inner {
         })
     }
 
-    /// Sends a transaction in an idle session, or else in a new one.
+    /// Sends a transaction in a borrowed session, and in another one if that had expired.
     async fn commit(&self, lines: Vec<(u32, Line)>) -> Result<Committed, Failure> {
         let mut request = Transact { retry: Retry::Never, lines };
-        let idle = lock(&self.transactions.idle).pop();
-        if let Some(session) = idle {
+        let give_up = Instant::now() + self.pool.timeout;
+        loop {
+            let session = self.sessions.idle.take(Priority::Last).await?;
             match self.transact_in(session.id, session.next_sequence, &mut request).await {
-                Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, .. }) => {}
+                Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, .. })
+                    if Instant::now() < give_up =>
+                {
+                    self.sessions.idle.on_expiry();
+                }
                 answered => return answered,
             }
-        }
-
-        match self.pool.ask_leader(&Request::OpenSession).await {
-            Ok(Response::SessionOpened { session }) => self.transact_in(session, 1, &mut request).await,
-            // The transaction is reported as refused: it was not sent, even though the session
-            // may have been opened.
-            Ok(other) => Err(Failure { outcome: Outcome::Refused, ..unexpected(&other) }),
-            Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
         }
     }
 
@@ -278,7 +256,7 @@ impl Inner {
     /// only if no delayed attempt of this transaction can still reach the leader.
     async fn transact_in(&self, session: u64, sequence: u64, request: &mut Transact) -> Result<Committed, Failure> {
         use ErrorCode::{SessionExpired, Timeout, Unavailable};
-        let keep = |next_sequence| lock(&self.transactions.idle).push(IdleSession { id: session, next_sequence });
+        let keep = |next_sequence| self.sessions.idle.put(IdleSession { id: session, next_sequence }, progress());
 
         request.retry = Retry::Session { session, sequence };
         let failure = match self.run(request).await {

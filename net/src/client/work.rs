@@ -274,6 +274,10 @@ impl Task {
     /// # Errors
     /// `conflict` if another worker has since taken some of the records; the others are
     /// acknowledged. Otherwise as [`Work::next`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future withdraws an unsent request. The records are then redelivered, at the
+    /// latest when their lease ends.
     pub async fn ack(self) -> Result<(), RequestError> {
         self.finish(Report::Ack).await
     }

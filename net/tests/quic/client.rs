@@ -452,9 +452,9 @@ async fn conflict_names_the_next_offset_and_leaves_the_client_usable() {
     assert_eq!((conflict.code(), conflict.outcome()), (ErrorCode::Conflict, Outcome::Refused));
     assert_eq!(conflict.failure().number("next_offset"), Some(1));
     assert_eq!(client.append_with(["c"], expect(1)).await.unwrap().first, 1);
+    assert_eq!(cluster.world.lock().unwrap().opened, 1, "the conflict ended a session");
     client.append(["d"]).await.unwrap();
     assert_eq!(cluster.stored(), ["a", "c", "d"]);
-    assert_eq!(cluster.world.lock().unwrap().opened, 2, "the conflict ended a session");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

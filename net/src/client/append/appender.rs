@@ -57,8 +57,8 @@ impl Sending {
             None => options.check()?,
         }
         let conditions = Conditions::of(options, stream);
-        self.inner.check_meta(&batch, conditions).await?;
-        if self.session.push(&mut batch, conditions, &mut None).await? {
+        self.inner.pool.check_meta(&batch, conditions).await?;
+        if self.session.push(&mut batch, conditions).await? {
             self.inner.sessions.announce(&self.session);
         }
         Ok(())

@@ -8,13 +8,14 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use graven_protocol::Failure;
-use tokio::sync::oneshot;
 
-use super::session::{Conditions, Session};
-use super::{Answer, Append};
+use super::session::Session;
+use super::sessions::Sessions;
+use super::{Answer, Append, Call};
 use crate::client::Inner;
 use crate::client::calls::queue::{Place, Queue};
 use crate::client::calls::{as_call, note_progress, progress};
+use crate::client::session_pool::Priority;
 use crate::lock::lock;
 
 /// Maximum number of conditional appends in flight, and so of their sessions.
@@ -27,7 +28,6 @@ pub(crate) struct Conditionals {
     log: Arc<Queue>,
     streams: Mutex<HashMap<String, Arc<Queue>>>,
     sessions: Arc<Queue>,
-    idle: Arc<Mutex<Vec<Arc<Session>>>>,
 }
 
 /// The right to send one conditional append.
@@ -42,7 +42,6 @@ impl Default for Conditionals {
             log: Queue::new(LOG_PLACES as usize),
             streams: Mutex::default(),
             sessions: Queue::new(SESSIONS_MAX),
-            idle: Arc::default(),
         }
     }
 }
@@ -67,33 +66,50 @@ impl Conditionals {
 }
 
 impl Turn {
-    /// Sends `append`. The turn lasts until the append is answered or withdrawn, even if its caller
-    /// is gone by then. Only for the client's own tasks.
-    pub(crate) async fn submit(self, inner: &Inner, mut append: Append) -> Result<Answer, Failure> {
-        let conditions = Conditions::of(append.options, append.stream.as_ref());
-        inner.check_meta(&append.batch, conditions).await?;
+    /// Sends `append`. The turn lasts until the append is answered, even if its caller is gone by
+    /// then. Only for the client's own tasks.
+    pub(crate) async fn submit(self, inner: &Inner, append: Append) -> Result<Answer, Failure> {
+        inner.pool.check_meta(&append.batch, append.conditions()).await?;
         let place = inner.conditional.sessions.line_up_within(inner.pool.timeout).await;
         inner.pool.check_deadline()?;
 
-        let idle = inner.conditional.idle.clone();
-        let (waiter, answer) = oneshot::channel();
-        let mut waiter = Some(waiter);
-        let session = loop {
-            let borrowed = lock(&idle).pop();
-            let session = if let Some(session) = borrowed { session } else { inner.open_session().await? };
-            match session.push(&mut append.batch, conditions, &mut waiter).await {
-                Ok(_) => break session,
-                Err(_) => inner.sessions.remove(&session),
-            }
-        };
-        inner.sessions.announce(&session);
+        let sessions = inner.sessions.clone();
+        let (mut call, answer) = Call::new(append);
+        let session = send_alone(&sessions, &mut call).await?;
 
         inner.pool.runtime.spawn(as_call(progress(), async move {
-            let _ = session.drained().await;
-            note_progress(session.progress());
-            lock(&idle).push(session);
+            settle(&sessions, session).await;
             drop((self, place));
         }));
         Ok(answer)
+    }
+}
+
+/// Sends `call` as the only append of a borrowed session.
+async fn send_alone(sessions: &Sessions, call: &mut Call) -> Result<Arc<Session>, Failure> {
+    loop {
+        sessions.stream_opened().await?;
+        let session = sessions.borrow(Priority::Last, 1).await?;
+        let is_sent = sessions.try_send(&session, call);
+        session.finish();
+
+        if is_sent {
+            return Ok(session);
+        }
+    }
+}
+
+/// Waits for the answer, and returns the session. Sends the append again if that had expired.
+async fn settle(sessions: &Sessions, mut session: Arc<Session>) {
+    loop {
+        session.ended().await;
+        let mut leftovers = sessions.give_back(&session);
+        note_progress(leftovers.progress);
+
+        let Some(mut call) = leftovers.calls.pop() else { return };
+        match send_alone(sessions, &mut call).await {
+            Ok(next) => session = next,
+            Err(failure) => return call.fail(failure),
+        }
     }
 }

@@ -1,107 +1,352 @@
-//! The unconditional appends of all callers, pipelined in one session.
+//! The unconditional appends of all callers, pipelined in shared sessions.
 //!
-//! An append lines up when its future is first polled. If nothing is ahead of it and the session's
-//! window has room, it enters the window at once. Otherwise the lane's task admits it later,
-//! whether or not its caller still polls. The queue has one entry for each waiting call; that of a
-//! cancelled call is discarded when it reaches the front.
+//! A *lane* is a queue of appends and the session that sends them. The log has one, and all streams
+//! share another. An append lines up when its future is first polled. It enters the session's
+//! window at once if nothing is ahead of it, the window has room and the append stream is open.
+//! Otherwise the lane's task admits it later, whether or not its caller still polls. From then on
+//! it counts as sent. Before that, dropping its [`Ticket`] removes it.
+//!
+//! A node stores a session's appends in order, so a refusal makes the lane resend all appends
+//! behind the refused one. Two rules limit that cost:
+//!
+//! - The window shrinks by half of the resent appends, and grows by one with each acknowledgement.
+//! - The refused stream is *quarantined*: it gets a lane of its own, which starts with one append
+//!   in flight. It returns to the shared lane when that window has grown to its full size.
 
+mod backlog;
+
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use graven_protocol::Failure;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::session::{Conditions, Session, Waiter};
-use super::{Answer, Append};
-use crate::client::Inner;
-use crate::client::calls::{as_call, note_progress, progress};
+use self::backlog::Backlog;
+use super::Call;
+use super::session::{Leftovers, Session, WINDOW_GROUPS};
+use super::sessions::Sessions;
+use crate::client::calls::as_call;
+use crate::client::connection::pool::ConnectionPool;
+use crate::client::session_pool::Priority;
 use crate::lock::lock;
 
-#[derive(Debug, Default)]
-pub(crate) struct Lane(Mutex<State>);
+/// Maximum number of quarantined streams, and so of their sessions. Further streams with refusals
+/// stay in the shared lane.
+const QUARANTINED_MAX: usize = 64;
+
+/// All lanes of a client.
+#[derive(Debug)]
+pub(crate) struct Lanes {
+    pool: Arc<ConnectionPool>,
+    sessions: Arc<Sessions>,
+    state: Mutex<State>,
+}
 
 #[derive(Debug, Default)]
 struct State {
-    session: Option<Arc<Session>>,
-    /// Set while the lane's task runs.
-    queue: Option<mpsc::UnboundedSender<Queued>>,
+    lanes: BTreeMap<LaneId, Lane>,
+    next_ticket: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LaneId {
+    Log,
+    Streams,
+    /// The lane of one stream, by the `fence` field of its appends.
+    Quarantine(u64),
 }
 
 #[derive(Debug)]
-struct Queued {
-    append: Append,
-    waiter: Option<Waiter>,
-    since: Instant,
+struct Lane {
+    backlog: Backlog,
+    session: Option<Arc<Session>>,
+    /// The number of appends that the next session may have in flight at first.
+    window: usize,
+    /// The last answer to one of the lane's earlier sessions.
+    progress: Option<Instant>,
+    /// Wakes the lane's task, which runs while the lane has a backlog or a session.
+    task: Option<Arc<Notify>>,
+}
+
+/// The place of a queued append. Dropping it withdraws the append, unless that was sent.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    lanes: Arc<Lanes>,
+    stream: Option<u64>,
+    number: u64,
+}
+
+/// What a lane's task does next.
+enum Step {
+    Continue,
+    End,
+    /// Waits for a new append, or for the end of the session.
+    Idle(Arc<Session>, Arc<Notify>),
+    AwaitRoom(Arc<Session>),
+    /// Obtains what the first append lacks. Its timeout counts from `since`.
+    Obtain {
+        need: Need,
+        first: u64,
+        since: Instant,
+    },
+}
+
+enum Need {
+    FeatureLevel,
+    Session { window: usize },
+    Stream(Arc<Session>),
+}
+
+impl Lanes {
+    pub(crate) fn new(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>) -> Arc<Lanes> {
+        Arc::new(Lanes { pool, sessions, state: Mutex::default() })
+    }
+
+    /// Sends or queues an append. Returns a ticket unless it counts as sent.
+    pub(crate) fn submit(self: &Arc<Self>, mut call: Call) -> Result<Option<Ticket>, Failure> {
+        // Checked under the lock, so that no append is queued after `abort`.
+        let mut state = lock(&self.state);
+        self.pool.runtime.check()?;
+
+        let stream = call.stream();
+        let id = state.lane_of(stream);
+        if let Some(Lane { backlog, session: Some(session), .. }) = state.lanes.get(&id)
+            && backlog.is_empty()
+            && self.sessions.is_stream_open()
+            && self.pool.is_meta_allowed(&call.append.batch, call.append.conditions())
+            && self.sessions.try_send(session, &mut call)
+        {
+            return Ok(None);
+        }
+
+        let number = state.take_ticket();
+        let lane = state.lane(id);
+        let mut ticket = None;
+        if self.sessions.is_stream_open() && lane.fits_full_window(&call, self.sessions.window_bytes) {
+            lane.backlog.push_admitted(number, call);
+        } else {
+            lane.backlog.push_waiting(number, call);
+            ticket = Some(Ticket { lanes: self.clone(), stream, number });
+        }
+
+        self.wake(&mut state, id);
+        Ok(ticket)
+    }
+
+    /// Whether no lane has an append that is queued or unanswered.
+    pub(crate) fn is_idle(&self) -> bool {
+        let is_idle = |lane: &Lane| lane.backlog.is_empty() && lane.session.as_deref().is_none_or(Session::is_idle);
+        lock(&self.state).lanes.values().all(is_idle)
+    }
+
+    /// Fails all queued appends.
+    pub(crate) fn abort(&self, failure: &Failure) {
+        let lanes = std::mem::take(&mut lock(&self.state).lanes);
+        for mut lane in lanes.into_values() {
+            while let Some(call) = lane.backlog.pop() {
+                call.fail(failure.clone());
+            }
+        }
+    }
+
+    fn wake(self: &Arc<Self>, state: &mut State, id: LaneId) {
+        let lane = state.lane(id);
+        match &lane.task {
+            Some(task) => task.notify_one(),
+            None => {
+                lane.task = Some(Arc::default());
+                self.pool.runtime.spawn(self.clone().serve(id));
+            }
+        }
+    }
+
+    /// The task of one lane.
+    async fn serve(self: Arc<Self>, id: LaneId) {
+        loop {
+            match self.next_step(id) {
+                Step::Continue => {}
+                Step::End => return,
+                Step::Idle(session, work) => tokio::select! {
+                    () = work.notified() => {}
+                    () = session.ended() => {}
+                },
+                Step::AwaitRoom(session) => session.room_changed().await,
+                Step::Obtain { need, first, since } => {
+                    if let Err(failure) = as_call(since, self.obtain(id, need)).await {
+                        self.refuse(id, first, failure);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Admits the lane's first append if that is possible, or says what to wait for.
+    fn next_step(self: &Arc<Self>, id: LaneId) -> Step {
+        let mut state = lock(&self.state);
+        let ended = state.lanes.get_mut(&id).and_then(|lane| lane.session.take_if(|session| session.has_ended()));
+        if let Some(session) = ended {
+            self.requeue(&mut state, id, self.sessions.give_back(&session));
+        }
+
+        let Some(lane) = state.lanes.get_mut(&id) else { return Step::End };
+        let step = self.admit_first(lane);
+        match (&step, id) {
+            (Step::End, _) => lane.task = None,
+            // A quarantined stream returns its session after each round, so that the others get
+            // their turn while sessions are scarce.
+            (Step::Idle(session, _) | Step::AwaitRoom(session), LaneId::Quarantine(_)) => session.finish(),
+            _ => {}
+        }
+        step
+    }
+
+    fn admit_first(&self, lane: &mut Lane) -> Step {
+        let Some((first, call)) = lane.backlog.first() else {
+            return match (&lane.session, &lane.task) {
+                (Some(session), Some(work)) => Step::Idle(session.clone(), work.clone()),
+                _ => Step::End,
+            };
+        };
+
+        let answered = lane.progress.max(lane.session.as_deref().map(Session::progress));
+        let since = answered.unwrap_or(call.since).max(call.since);
+        if since.elapsed() >= self.pool.timeout {
+            if let Some(call) = lane.backlog.pop() {
+                call.fail(self.pool.timed_out(false));
+            }
+            return Step::Continue;
+        }
+
+        let need = match &lane.session {
+            _ if !self.pool.is_meta_allowed(&call.append.batch, call.append.conditions()) => Need::FeatureLevel,
+            None => Need::Session { window: lane.window },
+            Some(session) if !self.sessions.is_stream_open() => Need::Stream(session.clone()),
+            Some(session) => {
+                if !self.sessions.try_send(session, call) {
+                    return Step::AwaitRoom(session.clone());
+                }
+                lane.backlog.pop();
+                return Step::Continue;
+            }
+        };
+        Step::Obtain { need, first, since }
+    }
+
+    async fn obtain(&self, id: LaneId, need: Need) -> Result<(), Failure> {
+        match need {
+            Need::FeatureLevel => self.pool.check_large_meta().await,
+            Need::Session { window } => {
+                let priority = if matches!(id, LaneId::Quarantine(_)) { Priority::Last } else { Priority::First };
+                let session = self.sessions.borrow(priority, window).await?;
+                if let Some(lane) = lock(&self.state).lanes.get_mut(&id) {
+                    lane.session = Some(session);
+                }
+                Ok(())
+            }
+            Need::Stream(session) => tokio::select! {
+                opened = self.sessions.stream_opened() => opened,
+                () = session.ended() => Ok(()),
+            },
+        }
+    }
+
+    /// Fails the lane's first append, unless the one with the number `ticket` was withdrawn.
+    fn refuse(&self, id: LaneId, ticket: u64, failure: Failure) {
+        let mut state = lock(&self.state);
+        if let Some(lane) = state.lanes.get_mut(&id)
+            && lane.backlog.first().is_some_and(|(first, _)| first == ticket)
+            && let Some(call) = lane.backlog.pop()
+        {
+            call.fail(failure);
+        }
+    }
+
+    /// Takes back the appends of a session that has ended, and begins or ends a quarantine.
+    fn requeue(self: &Arc<Self>, state: &mut State, id: LaneId, leftovers: Leftovers) {
+        for call in leftovers.calls.into_iter().rev() {
+            let number = state.take_ticket();
+            state.lane(id).backlog.push_resend(number, call);
+        }
+        let lane = state.lane(id);
+        lane.window = leftovers.window;
+        lane.progress = lane.progress.max(Some(leftovers.progress));
+
+        let (stream, target) = match (id, leftovers.refused_stream) {
+            (LaneId::Streams, Some(stream)) => (stream, LaneId::Quarantine(stream)),
+            (LaneId::Quarantine(stream), None) if lane.window == WINDOW_GROUPS => (stream, LaneId::Streams),
+            _ => return,
+        };
+        if target != LaneId::Streams && !state.make_room_in_quarantine() {
+            return;
+        }
+
+        let moved = state.lane(id).backlog.take_stream(stream);
+        if target == LaneId::Streams {
+            state.lanes.remove(&id);
+        }
+
+        let lane = state.lane(target);
+        lane.backlog.merge(moved);
+        lane.progress = lane.progress.max(Some(leftovers.progress));
+        self.wake(state, target);
+    }
 }
 
 impl Lane {
-    pub(crate) fn submit(self: &Arc<Lane>, inner: &Arc<Inner>, mut append: Append) -> Result<Answer, Failure> {
-        inner.pool.runtime.check()?;
-        let (waiter, answer) = oneshot::channel();
-        let mut waiter = Some(waiter);
-        let conditions = Conditions::of(append.options, append.stream.as_ref());
-
-        let mut state = lock(&self.0);
-        if let State { session: Some(session), queue: None } = &*state
-            && inner.is_meta_allowed(&append.batch, conditions)
-            && let Ok(Some(must_announce)) = session.try_push(&mut append.batch, conditions, &mut waiter)
-        {
-            if must_announce {
-                inner.sessions.announce(session);
-            }
-            return Ok(answer);
+    /// Whether only an earlier refusal or expiry keeps `call` from being sent at once. Another
+    /// call's fate must not decide whether dropping this one withdraws it.
+    fn fits_full_window(&self, call: &Call, window_bytes: usize) -> bool {
+        if self.backlog.has_waiting() || (self.session.is_none() && self.progress.is_none()) {
+            return false;
         }
 
-        let queue = state.queue.get_or_insert_with(|| {
-            let (queue, queued) = mpsc::unbounded_channel();
-            inner.pool.runtime.spawn(self.clone().admit_all(inner.clone(), queued));
-            queue
-        });
-        // If the task has vanished, the waiter is dropped, which fails the call.
-        let _ = queue.send(Queued { append, waiter, since: progress() });
-        Ok(answer)
+        let in_flight = self.session.as_deref().map(Session::load).unwrap_or_default();
+        let load = self.backlog.admitted().fold(in_flight, |load, call| load.with(&call.append.batch));
+        load.has_room(&call.append.batch, WINDOW_GROUPS, window_bytes)
     }
+}
 
-    /// The lane's task. It ends when the queue is empty.
-    async fn admit_all(self: Arc<Lane>, inner: Arc<Inner>, mut queue: mpsc::UnboundedReceiver<Queued>) {
-        while let Some(Queued { append, mut waiter, since }) = self.pop(&mut queue) {
-            let is_cancelled = waiter.as_ref().is_none_or(Waiter::is_closed);
-            if !is_cancelled
-                && let Err(failure) = as_call(since, self.admit(&inner, append, &mut waiter)).await
-                && let Some(waiter) = waiter
-            {
-                let _ = waiter.send(Err(failure));
-            }
+impl State {
+    fn lane_of(&self, stream: Option<u64>) -> LaneId {
+        match stream {
+            None => LaneId::Log,
+            Some(stream) if self.lanes.contains_key(&LaneId::Quarantine(stream)) => LaneId::Quarantine(stream),
+            Some(_) => LaneId::Streams,
         }
     }
 
-    fn pop(&self, queue: &mut mpsc::UnboundedReceiver<Queued>) -> Option<Queued> {
-        let mut state = lock(&self.0);
-        queue.try_recv().inspect_err(|_| state.queue = None).ok()
+    /// The lane with this id, which is created if necessary.
+    fn lane(&mut self, id: LaneId) -> &mut Lane {
+        let window = if matches!(id, LaneId::Quarantine(_)) { 1 } else { WINDOW_GROUPS };
+        let new = || Lane { backlog: Backlog::default(), session: None, window, progress: None, task: None };
+        self.lanes.entry(id).or_insert_with(new)
     }
 
-    /// Waits for room in the session, and replaces a session that has failed.
-    async fn admit(&self, inner: &Inner, mut append: Append, waiter: &mut Option<Waiter>) -> Result<(), Failure> {
-        let conditions = Conditions::of(append.options, append.stream.as_ref());
-        loop {
-            let session = lock(&self.0).session.clone();
-            if let Some(session) = session {
-                note_progress(session.progress());
-                inner.pool.check_deadline()?;
-                inner.check_meta(&append.batch, conditions).await?;
-                if let Ok(must_announce) = session.push(&mut append.batch, conditions, waiter).await {
-                    if must_announce {
-                        inner.sessions.announce(&session);
-                    }
-                    return Ok(());
-                }
+    fn take_ticket(&mut self) -> u64 {
+        self.next_ticket += 1;
+        self.next_ticket
+    }
 
-                note_progress(session.progress());
-                inner.sessions.remove(&session);
-            }
+    /// Returns whether another stream can be quarantined. At the limit, releases an idle one.
+    fn make_room_in_quarantine(&mut self) -> bool {
+        let mut quarantined = self.lanes.range(LaneId::Quarantine(0)..);
+        if quarantined.clone().count() < QUARANTINED_MAX {
+            return true;
+        }
 
-            let opened = inner.open_session().await?;
-            lock(&self.0).session = Some(opened);
+        let Some((&idle, _)) = quarantined.find(|(_, lane)| lane.task.is_none()) else { return false };
+        self.lanes.remove(&idle);
+        true
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let mut state = lock(&self.lanes.state);
+        let id = state.lane_of(self.stream);
+        if let Some(lane) = state.lanes.get_mut(&id) {
+            lane.backlog.withdraw(self.number);
         }
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod conditional;
 pub(crate) mod lane;
 pub(crate) mod scheduled;
 pub(crate) mod session;
+pub(crate) mod sessions;
 pub(crate) mod stream;
 pub(crate) mod topic_writer;
 
@@ -16,10 +17,14 @@ use graven_protocol::append::Ack;
 use graven_protocol::record_meta::{LARGE_META_LEVEL, check_large_meta};
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use self::batch::{Batch, IntoBatch};
-use self::session::{Conditions, Session};
+use self::lane::Ticket;
+use self::session::{Conditions, Waiter};
+use super::calls::progress;
 use super::calls::runtime::vanished;
+use super::connection::pool::ConnectionPool;
 use super::streams::StreamMark;
 use super::{AppendError, Appender, Client, Inner, unexpected};
 
@@ -52,8 +57,45 @@ pub(crate) struct Append {
     pub(crate) stream: Option<StreamMark>,
 }
 
+impl Append {
+    pub(crate) fn conditions(&self) -> Conditions<'_> {
+        Conditions::of(self.options, self.stream.as_ref())
+    }
+}
+
+/// An append that is not in a session's window, and the way to its caller.
+#[derive(Debug)]
+pub(crate) struct Call {
+    pub(crate) append: Append,
+    pub(crate) waiter: Option<Waiter>,
+    /// The last progress of the call before it was queued.
+    pub(crate) since: Instant,
+}
+
+impl Call {
+    pub(crate) fn new(append: Append) -> (Call, Answer) {
+        let (waiter, receiver) = oneshot::channel();
+        (Call { append, waiter: Some(waiter), since: progress() }, Answer { receiver, _ticket: None })
+    }
+
+    /// The `fence` field that identifies the stream of an unconditional append; `None` for the log.
+    pub(crate) fn stream(&self) -> Option<u64> {
+        self.append.stream.as_ref().map(StreamMark::fence_field).or(self.append.options.fence)
+    }
+
+    pub(crate) fn fail(self, failure: Failure) {
+        if let Some(waiter) = self.waiter {
+            let _ = waiter.send(Err(failure));
+        }
+    }
+}
+
 /// Receives the answer to an append. Dropping it withdraws an append that was not sent.
-pub(crate) type Answer = oneshot::Receiver<Result<Ack, Failure>>;
+#[derive(Debug)]
+pub(crate) struct Answer {
+    receiver: oneshot::Receiver<Result<Ack, Failure>>,
+    _ticket: Option<Ticket>,
+}
 
 impl Client {
     /// Appends `records` as one batch: all or none are stored, with consecutive offsets.
@@ -67,8 +109,9 @@ impl Client {
     /// See [`AppendError::code`] and [`AppendError::outcome`].
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not an append that was sent. An append that was not
-    /// sent yet is withdrawn.
+    /// Dropping the future withdraws an append that was not sent, and frees its records. It does
+    /// not stop one that was sent. The first poll sends the append, unless it must wait for a
+    /// session, for the connection to the leader, or for room among the appends in flight.
     pub async fn append(&self, records: impl IntoBatch) -> Result<Ack, AppendError> {
         self.append_with(records, AppendOptions::default()).await
     }
@@ -80,12 +123,12 @@ impl Client {
     /// As [`Client::append`]. The outcome of `conflict` and `fenced` is always *refused*.
     ///
     /// # Cancel safety
-    /// As [`Client::append`].
+    /// As [`Client::append`], but a conditional append is sent some time after the first poll.
     pub async fn append_with(&self, records: impl IntoBatch, options: AppendOptions) -> Result<Ack, AppendError> {
         let batch = records.into_batch().check(self.max_record_bytes())?;
         let append = Append { batch, options, stream: None };
         let answer = if options == AppendOptions::default() {
-            self.inner.plain.submit(&self.inner, append)?
+            self.inner.submit(append)?
         } else {
             options.check()?;
             let inner = self.inner.clone();
@@ -100,52 +143,46 @@ impl Client {
     /// # Errors
     /// No leader was reached within the timeout, or the client may not append.
     pub async fn appender(&self) -> Result<Appender, AppendError> {
-        let session = self.inner.open_session().await?;
+        let session = self.inner.sessions.open().await?;
         Ok(Appender::new(self.inner.clone(), session, None))
     }
 }
 
 impl Inner {
-    pub(super) async fn open_session(&self) -> Result<Arc<Session>, Failure> {
-        self.sessions.expect_appends();
-        match self.pool.ask_leader(&Request::OpenSession).await {
-            Ok(Response::SessionOpened { session }) => {
-                let session = Arc::new(Session::new(session, self.window_bytes));
-                self.sessions.add(&session);
-                // If the runtime ends after this check, it fails all sessions that were added.
-                self.pool.runtime.check().map(|()| session)
-            }
-            Ok(other) => Err(unexpected(&other)),
-            // The append is reported as refused: no records were sent, even though the session may
-            // have been opened.
-            Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
-        }
+    /// Lines up an unconditional append.
+    pub(super) fn submit(&self, append: Append) -> Result<Answer, Failure> {
+        let (call, answer) = Call::new(append);
+        Ok(Answer { _ticket: self.lanes.submit(call)?, ..answer })
     }
 
+    pub(super) async fn acknowledged(&self, mut answer: Answer) -> Result<Ack, Failure> {
+        let received = self.pool.runtime.result_of(&mut answer.receiver).await?;
+        received.unwrap_or_else(|_| Err(vanished(Outcome::Unknown)))
+    }
+}
+
+impl ConnectionPool {
     /// Refuses record metadata above 64 KiB unless the cluster's feature level shows that all nodes
     /// support it. An older node would close the connection instead of refusing, and leave the
     /// append's outcome unknown.
-    pub(super) async fn check_meta(&self, batch: &Batch, conditions: Conditions<'_>) -> Result<(), Failure> {
-        if self.is_meta_allowed(batch, conditions) {
-            return Ok(());
-        }
+    pub(crate) async fn check_meta(self: &Arc<Self>, batch: &Batch, conditions: Conditions<'_>) -> Result<(), Failure> {
+        if self.is_meta_allowed(batch, conditions) { Ok(()) } else { self.check_large_meta().await }
+    }
 
-        let level = match self.pool.ask_leader(&Request::NodeStatus).await {
+    /// Whether [`ConnectionPool::check_meta`] would pass without a request.
+    fn is_meta_allowed(&self, batch: &Batch, conditions: Conditions<'_>) -> bool {
+        !batch.has_large_meta(|| conditions.head_bytes())
+            || self.feature_level.load(Ordering::Relaxed) >= LARGE_META_LEVEL
+    }
+
+    /// Asks the leader whether the cluster supports metadata above 64 KiB.
+    async fn check_large_meta(self: &Arc<Self>) -> Result<(), Failure> {
+        let level = match self.ask_leader(&Request::NodeStatus).await {
             Ok(Response::NodeStatus(report)) => report.status.feature_level.unwrap_or(0),
             Ok(other) => return Err(unexpected(&other)),
             Err(failure) => return Err(Failure { outcome: Outcome::Refused, ..failure }),
         };
         self.feature_level.store(level, Ordering::Relaxed);
         check_large_meta(level)
-    }
-
-    /// Whether [`Inner::check_meta`] would pass without a request.
-    fn is_meta_allowed(&self, batch: &Batch, conditions: Conditions<'_>) -> bool {
-        !batch.has_large_meta(|| conditions.head_bytes())
-            || self.feature_level.load(Ordering::Relaxed) >= LARGE_META_LEVEL
-    }
-
-    pub(super) async fn acknowledged(&self, answer: Answer) -> Result<Ack, Failure> {
-        self.pool.runtime.result_of(answer).await?.unwrap_or_else(|_| Err(vanished(Outcome::Unknown)))
     }
 }

@@ -26,7 +26,7 @@ impl NamedStream {
     /// expires first; otherwise as [`Client::transact`].
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the request.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn schedule(&self, due: impl Into<Due>, records: impl IntoBatch) -> Result<u64, AppendError> {
         self.client().schedule(self.name(), (Placement::Stream, due.into()), records.into_batch(), None).await
     }

@@ -12,13 +12,13 @@
 //! - a permanent refusal is kept in `rejected` until all earlier groups are answered. A node with a
 //!   full disk refuses new groups at once, while earlier ones are still being written, and their
 //!   acknowledgements must not be lost;
-//! - a refusal ends the session of an appender. Groups with a [`Waiter`] belong to separate calls,
-//!   so those behind a refused one move to a new session instead.
+//! - a refusal ends the session. The groups behind it fail too, unless they belong to
+//!   [separate calls](separate_calls).
 
 mod separate_calls;
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use graven_frame::{Group, GroupHeaderSpec};
@@ -27,6 +27,9 @@ use graven_protocol::{ErrorCode, Failure, LeaderView, Outcome};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
+pub(crate) use self::separate_calls::Leftovers;
+use self::separate_calls::Loan;
+use super::Call;
 use super::batch::Batch;
 use crate::client::AppendOptions;
 use crate::client::calls;
@@ -53,8 +56,10 @@ pub(crate) struct Session {
     /// acknowledgements waits for it.
     answered: Notify,
     /// Notified when there may be room for another in-flight batch, or the session has failed. Only
-    /// the caller of `push` waits for it.
+    /// the task that adds batches waits for it.
     room: Notify,
+    /// Notified when the session has ended. Only its borrower waits for it.
+    ended: Notify,
 }
 
 #[derive(Debug)]
@@ -63,7 +68,16 @@ struct State {
     next_sequence: u64,
     in_flight: VecDeque<InFlight>,
     bytes: usize,
+    /// The number of appends that may be in flight. Each acknowledgement raises it, up to
+    /// [`WINDOW_GROUPS`].
+    window: usize,
     next_unsent: usize,
+    /// The number of attempts on the current stream that have no answer yet.
+    unanswered: usize,
+    /// The highest sequence number with an attempt that was not definitely refused.
+    last_in_doubt: u64,
+    /// Set while the session is borrowed from the pool.
+    loan: Option<Loan>,
     /// Whether the session is already in the sending task's queue, so that it is not queued twice.
     queued: bool,
     /// When the session was opened, or last got an answer.
@@ -86,6 +100,24 @@ struct State {
     /// How many times in a row the session has expired and been replaced, since the last
     /// acknowledgement.
     renewals: u32,
+}
+
+/// The number and the size of some appends.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Load {
+    appends: usize,
+    bytes: usize,
+}
+
+impl Load {
+    pub(crate) fn with(self, batch: &Batch) -> Load {
+        Load { appends: self.appends + 1, bytes: self.bytes + batch.len_bytes() }
+    }
+
+    /// Whether a window with this load can take `batch`. An empty window takes a batch of any size.
+    pub(crate) fn has_room(self, batch: &Batch, window: usize, window_bytes: usize) -> bool {
+        self.appends < window && (self.bytes == 0 || self.bytes + batch.len_bytes() <= window_bytes)
+    }
 }
 
 /// An append that a node has refused permanently.
@@ -139,6 +171,15 @@ fn is_log_condition(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
 }
 
+/// Whether `rejection` proves that this attempt of an append was not stored.
+fn is_definite(rejection: &Rejection) -> bool {
+    match rejection {
+        Rejection::NotLeader(_) | Rejection::Again | Rejection::Gap { .. } => true,
+        Rejection::Failed(failure) => failure.outcome == Outcome::Refused,
+        _ => false,
+    }
+}
+
 pub(crate) type Waiter = oneshot::Sender<Result<Ack, Failure>>;
 
 #[derive(Debug)]
@@ -147,8 +188,6 @@ struct InFlight {
     /// The last progress of the append's call before it entered the session.
     since: Instant,
     sent: bool,
-    /// Whether any stream has carried this group. Until then, its sequence number may change.
-    was_written: bool,
     maybe_stored: bool,
     ack: Option<Ack>,
     waiter: Option<Waiter>,
@@ -158,10 +197,6 @@ impl InFlight {
     /// Whether a node may have received this append, in the current attempt or in an earlier one.
     fn may_have_arrived(&self) -> bool {
         self.sent || self.maybe_stored
-    }
-
-    fn is_withdrawn(&self) -> bool {
-        !self.was_written && self.waiter.as_ref().is_some_and(Waiter::is_closed)
     }
 }
 
@@ -174,9 +209,12 @@ pub(crate) enum Verdict {
     NotLeader(LeaderView),
     /// Abandon the stream, and resend all unanswered appends in order on a new one.
     Resend,
-    /// Open a new session, because the cluster has expired this idle one, or because one call's
-    /// append has failed ahead of those of other calls.
+    /// Open a new session, because the cluster has expired this idle one.
     Renew,
+    /// Forget the idle sessions, because the cluster has expired this borrowed one.
+    Expired,
+    /// Return the session to the pool if it can: it has ended, and all its attempts are answered.
+    Ended,
 }
 
 /// An append's deadline grows by one client timeout for each multiple of this size. With the
@@ -192,9 +230,13 @@ impl Session {
                 next_sequence: 1,
                 in_flight: VecDeque::new(),
                 bytes: 0,
+                window: WINDOW_GROUPS,
                 next_unsent: 0,
+                unanswered: 0,
+                last_in_doubt: 0,
+                loan: None,
                 queued: false,
-                progress: Instant::now(),
+                progress: calls::progress(),
                 failure: None,
                 rejected: None,
                 failure_returned: false,
@@ -207,6 +249,7 @@ impl Session {
             }),
             answered: Notify::new(),
             room: Notify::new(),
+            ended: Notify::new(),
         }
     }
 
@@ -219,9 +262,10 @@ impl Session {
     pub(crate) fn renew(&self, id: u64) {
         let mut state = lock(&self.state);
         state.id = id;
-        state.next_sequence = 1;
-        state.renumber_from(0);
+        state.renumber();
         state.next_unsent = 0;
+        state.unanswered = 0;
+        state.last_in_doubt = 0;
         state.queued = true;
         state.renewing = false;
         state.renewals += 1;
@@ -232,67 +276,43 @@ impl Session {
     ///
     /// # Cancel safety
     /// If the future is dropped while it waits, the batch was not added.
-    pub(crate) async fn push(
-        &self,
-        batch: &mut Batch,
-        conditions: Conditions<'_>,
-        waiter: &mut Option<Waiter>,
-    ) -> Result<bool, Failure> {
+    pub(crate) async fn push(&self, batch: &mut Batch, conditions: Conditions<'_>) -> Result<bool, Failure> {
         loop {
-            if let Some(must_announce) = self.try_push(batch, conditions, waiter)? {
-                return Ok(must_announce);
+            {
+                let mut state = lock(&self.state);
+                if let Some(failure) = state.closed_by() {
+                    return Err(refused_after(failure));
+                }
+                if state.has_room(batch, self.window_bytes) {
+                    return Ok(state.enqueue(batch, conditions, None, Instant::now()));
+                }
             }
-            self.room.notified().await;
+            self.room_changed().await;
         }
     }
 
-    /// Like [`Session::push`], but returns `None` instead of waiting.
-    pub(crate) fn try_push(
-        &self,
-        batch: &mut Batch,
-        conditions: Conditions<'_>,
-        waiter: &mut Option<Waiter>,
-    ) -> Result<Option<bool>, Failure> {
+    /// Like [`Session::push`], for a call that has a waiter. Returns `None` instead of waiting or
+    /// failing.
+    pub(crate) fn try_push_call(&self, call: &mut Call) -> Option<bool> {
         let mut state = lock(&self.state);
-        let closed_by = if waiter.is_some() { state.failure.as_ref() } else { state.closed_by() };
-        if let Some(failure) = closed_by {
-            return Err(refused_after(failure));
-        }
-        if !state.has_room(batch.len_bytes(), self.window_bytes) {
-            return Ok(None);
+        let Call { append, waiter, since } = call;
+        if state.finished || state.closed_by().is_some() || !state.has_room(&append.batch, self.window_bytes) {
+            return None;
         }
 
-        let spec = GroupHeaderSpec {
-            session: Some(state.id),
-            sequence: Some(state.next_sequence),
-            expected_offset: conditions.expect,
-            fence: conditions.fence.filter(|_| conditions.stream.is_none()),
-        };
-        let group = conditions.mark(batch.seal(spec));
+        let conditions = Conditions::of(append.options, append.stream.as_ref());
+        Some(state.enqueue(&mut append.batch, conditions, waiter.take(), *since))
+    }
 
-        // Computes and caches the checksum here, to keep that work off the sending task, which all
-        // sessions share.
-        let _ = group.crc();
-        let flight = InFlight {
-            group,
-            since: calls::progress(),
-            sent: false,
-            was_written: false,
-            maybe_stored: false,
-            ack: None,
-            waiter: waiter.take(),
-        };
-        Ok(Some(state.enqueue(flight)))
+    /// Resolves when there may be room for another batch, or the session has ended.
+    pub(crate) async fn room_changed(&self) {
+        self.room.notified().await;
     }
 
     /// Moves unsent appends to `out` until `budget` bytes are used up. Returns whether unsent
     /// appends remain.
     pub(crate) fn take_unsent(&self, budget: &mut usize, out: &mut ChunkBuffer) -> bool {
         let mut state = lock(&self.state);
-        if state.withdraw_cancelled() {
-            self.wake();
-        }
-
         let end = state.sendable();
         while *budget > 0
             && let at = state.next_unsent
@@ -300,11 +320,11 @@ impl Session {
             && let Some(flight) = state.in_flight.get_mut(at)
         {
             flight.sent = true;
-            flight.was_written = true;
             *budget = budget.saturating_sub(flight.group.body().len());
             out.push_copy(&encode_prefix(flight.group.body().len(), flight.group.crc()));
             flight.group.body().chunks().iter().for_each(|chunk| out.push(chunk));
             state.next_unsent += 1;
+            state.unanswered += 1;
         }
 
         let more = state.next_unsent < end;
@@ -316,63 +336,12 @@ impl Session {
     /// task must do next.
     pub(crate) fn on_answer(&self, sequence: u64, result: Result<Ack, Rejection>) -> Verdict {
         let mut state = lock(&self.state);
-        let Some(at) = state.position(sequence).filter(|_| !state.renewing) else { return Verdict::Continue };
-        if state.rejected.as_ref().is_some_and(|rejected| sequence > rejected.sequence) {
-            // The answer is ignored: an earlier append was refused permanently, and the node
-            // refuses all later appends.
-            return Verdict::Continue;
-        }
-
-        let rejection = match result {
-            Ok(ack) => {
-                state.in_flight[at].ack = Some(ack);
-                state.renewals = 0;
-                state.progress = Instant::now();
-                state.deliver();
-                let verdict = state.maybe_fail();
-                drop(state);
-                self.wake();
-                return verdict;
-            }
-            Err(rejection) => rejection,
+        let verdict = match state.on_answer(sequence, result) {
+            Verdict::Continue if state.has_ended() && state.unanswered == 0 => Verdict::Ended,
+            verdict => verdict,
         };
-
-        match rejection {
-            Rejection::NotLeader(view) => {
-                state.mark_not_stored(at);
-                Verdict::NotLeader(view)
-            }
-            Rejection::Again | Rejection::Gap { .. } => {
-                state.mark_not_stored(at);
-                Verdict::Resend
-            }
-            Rejection::Failed(failure) if failure.code == ErrorCode::SessionExpired && at == 0 && state.may_renew() => {
-                state.renewing = true;
-                state.in_flight.iter_mut().for_each(|flight| flight.sent = false);
-                Verdict::Renew
-            }
-            Rejection::Failed(mut failure) => {
-                // If an earlier attempt may have stored this append, a refusal of the retry does
-                // not prove that the append is not in the log. A failed condition does prove it,
-                // because nodes check conditions only after looking for a duplicate.
-                if !is_log_condition(failure.code) && state.in_flight[at].maybe_stored {
-                    failure.outcome = Outcome::Unknown;
-                }
-
-                // After an unknown outcome, the later appends may be stored too.
-                let is_unknown = failure.outcome == Outcome::Unknown;
-                for flight in state.in_flight.range_mut(at..) {
-                    flight.maybe_stored |= std::mem::take(&mut flight.sent) && is_unknown;
-                }
-                let verdict = state.reject(sequence, failure);
-                drop(state);
-                self.wake();
-                verdict
-            }
-            // The append may or may not be stored: the node answered `Unsure`, or another rejection
-            // that leaves the outcome unknown.
-            _ => Verdict::Resend,
-        }
+        self.wake(state);
+        verdict
     }
 
     /// Marks all appends as unsent after the append stream was lost. Appends that were already
@@ -385,22 +354,26 @@ impl Session {
             flight.sent = false;
         }
 
+        if std::mem::take(&mut state.unanswered) > 0 {
+            state.last_in_doubt = state.next_sequence - 1;
+        }
+
         state.next_unsent = 0;
         state.queued = !state.in_flight.is_empty();
         state.queued
     }
 
     /// Fails appends if the oldest one has made no progress for `timeout`.
-    pub(crate) fn expire(&self, now: Instant, timeout: Duration, last_error: impl FnOnce() -> String) -> Verdict {
+    pub(crate) fn expire(&self, now: Instant, timeout: Duration, last_error: impl FnOnce() -> String) {
         let mut state = lock(&self.state);
-        let Some(oldest) = state.in_flight.front() else { return Verdict::Continue };
+        let Some(oldest) = state.in_flight.front() else { return };
 
         // Allow more time for a large append that was sent. It shows no progress until all of it
         // has reached a majority.
         let sent_bytes = if oldest.may_have_arrived() { oldest.group.body().len() } else { 0 };
         let timeout = timeout.saturating_mul(1 + (sent_bytes / BYTES_PER_TIMEOUT) as u32);
         if now.duration_since(state.progress.max(oldest.since)) < timeout {
-            return Verdict::Continue;
+            return;
         }
 
         let waited = timeout.as_secs_f32();
@@ -413,9 +386,8 @@ impl Session {
             format!("no leader was reached within {waited} s: {}", last_error()),
         );
 
-        let mut verdict = Verdict::Continue;
-        if oldest.waiter.is_some() {
-            verdict = state.expire_calls(|since| now.duration_since(since) >= timeout, &sent, unsent);
+        if state.loan.is_some() {
+            state.expire_calls(&sent, unsent);
         } else if let Some(Rejected { sequence, failure }) = state.rejected.take() {
             // An append was refused, but earlier appends were never answered. Their outcome is
             // therefore unknown.
@@ -426,10 +398,7 @@ impl Session {
         } else {
             state.fail(0, unsent);
         }
-
-        drop(state);
-        self.wake();
-        verdict
+        self.wake(state);
     }
 
     /// Fails the session and all appends in flight. The outcome becomes unknown if any of those
@@ -441,9 +410,14 @@ impl Session {
         } else {
             failure
         };
+
+        let displaced = state.loan.as_mut().map(|loan| std::mem::take(&mut loan.displaced));
+        for waiter in displaced.into_iter().flatten().filter_map(|flight| flight.waiter) {
+            let _ = waiter.send(Err(refused_after(&failure)));
+        }
+
         state.fail(0, failure);
-        drop(state);
-        self.wake();
+        self.wake(state);
     }
 
     /// Waits for the next acknowledgement, in order. A failure is returned only once. Returns
@@ -486,6 +460,26 @@ impl Session {
         }
     }
 
+    /// Resolves when the session has failed, or is finished and has nothing in flight.
+    pub(crate) async fn ended(&self) {
+        while !self.has_ended() {
+            self.ended.notified().await;
+        }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        lock(&self.state).has_ended()
+    }
+
+    /// Whether every append has its answer.
+    pub(crate) fn is_idle(&self) -> bool {
+        lock(&self.state).is_idle()
+    }
+
+    pub(crate) fn load(&self) -> Load {
+        lock(&self.state).load()
+    }
+
     pub(crate) fn in_flight(&self) -> usize {
         lock(&self.state).in_flight.len()
     }
@@ -507,43 +501,78 @@ impl Session {
 
     /// Records that the user will add no more batches, and wakes the reader of acknowledgements.
     pub(crate) fn finish(&self) {
-        lock(&self.state).finished = true;
-        self.answered.notify_one();
+        let mut state = lock(&self.state);
+        if !std::mem::replace(&mut state.finished, true) {
+            self.wake(state);
+        }
     }
 
-    /// Whether the session can be removed: the user adds no more batches, and no batch is in
-    /// flight.
+    /// Whether the session can be removed: the user adds no more batches, and no answer is due.
     pub(crate) fn is_over(&self) -> bool {
         let state = lock(&self.state);
-        state.finished && state.in_flight.is_empty()
+        state.finished && state.is_idle() && state.unanswered == 0
     }
 
-    fn wake(&self) {
+    fn wake(&self, state: MutexGuard<'_, State>) {
+        let has_ended = state.has_ended();
+        drop(state);
+
+        if has_ended {
+            self.ended.notify_one();
+        }
         self.answered.notify_one();
         self.room.notify_one();
     }
 }
 
 impl State {
-    fn has_room(&self, bytes: usize, window_bytes: usize) -> bool {
+    fn has_room(&self, batch: &Batch, window_bytes: usize) -> bool {
         let has_room_for_ack = self.unread == Unread::DropOldest || self.acks.len() < UNREAD_ACKS;
-        // A batch larger than `window_bytes` is allowed when nothing else is in flight.
-        has_room_for_ack
-            && self.in_flight.len() < WINDOW_GROUPS
-            && (self.bytes == 0 || self.bytes + bytes <= window_bytes)
+        has_room_for_ack && self.load().has_room(batch, self.window, window_bytes)
+    }
+
+    fn load(&self) -> Load {
+        Load { appends: self.in_flight.len(), bytes: self.bytes }
+    }
+
+    fn has_ended(&self) -> bool {
+        self.failure.is_some() || (self.finished && self.in_flight.is_empty())
+    }
+
+    fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.loan.as_ref().is_none_or(|loan| loan.displaced.is_empty())
     }
 
     /// Adds an append. Returns whether the session must be added to the sending task's queue.
-    fn enqueue(&mut self, flight: InFlight) -> bool {
+    fn enqueue(
+        &mut self,
+        batch: &mut Batch,
+        conditions: Conditions<'_>,
+        waiter: Option<Waiter>,
+        since: Instant,
+    ) -> bool {
+        let spec = GroupHeaderSpec {
+            session: Some(self.id),
+            sequence: Some(self.next_sequence),
+            expected_offset: conditions.expect,
+            fence: conditions.fence.filter(|_| conditions.stream.is_none()),
+        };
+        let group = conditions.mark(batch.seal(spec));
+
+        // Computes and caches the checksum here, to keep that work off the sending task, which all
+        // sessions share.
+        let _ = group.crc();
+
         self.next_sequence += 1;
-        self.bytes += flight.group.body().len();
-        self.in_flight.push_back(flight);
+        self.bytes += group.body().len();
+        self.in_flight.push_back(InFlight { group, since, sent: false, maybe_stored: false, ack: None, waiter });
         !std::mem::replace(&mut self.queued, true)
     }
 
-    /// Gives `in_flight[first..]` the session's id and its next sequence numbers.
-    fn renumber_from(&mut self, first: usize) {
-        for flight in self.in_flight.range_mut(first..) {
+    /// Gives the appends in flight the session's id, and the sequence numbers from 1 on.
+    fn renumber(&mut self) {
+        self.next_sequence = 1;
+        for flight in &mut self.in_flight {
             let header = *flight.group.header();
             let spec = GroupHeaderSpec {
                 session: Some(self.id),
@@ -552,10 +581,62 @@ impl State {
                 fence: header.fence,
             };
             flight.group = Batch::of_group(&flight.group).seal(spec);
-            flight.was_written = false;
             self.next_sequence += 1;
         }
         self.bytes = self.in_flight.iter().map(|flight| flight.group.body().len()).sum();
+    }
+
+    fn on_answer(&mut self, sequence: u64, result: Result<Ack, Rejection>) -> Verdict {
+        self.unanswered = self.unanswered.saturating_sub(1);
+        if !result.as_ref().is_err_and(is_definite) {
+            self.last_in_doubt = self.last_in_doubt.max(sequence);
+        }
+
+        let Some(at) = self.position(sequence).filter(|_| !self.renewing) else { return Verdict::Continue };
+        if self.rejected.as_ref().is_some_and(|rejected| sequence > rejected.sequence) {
+            // The answer is ignored: an earlier append was refused permanently, and the node
+            // refuses all later appends.
+            return Verdict::Continue;
+        }
+
+        match result {
+            Ok(ack) => {
+                self.in_flight[at].ack = Some(ack);
+                self.renewals = 0;
+                self.progress = Instant::now();
+                self.deliver();
+                self.maybe_fail();
+                Verdict::Continue
+            }
+            Err(Rejection::NotLeader(view)) => {
+                self.mark_not_stored(at);
+                Verdict::NotLeader(view)
+            }
+            Err(Rejection::Again | Rejection::Gap { .. }) => {
+                self.mark_not_stored(at);
+                Verdict::Resend
+            }
+            Err(Rejection::Failed(failure))
+                if failure.code == ErrorCode::SessionExpired && at == 0 && self.may_renew() =>
+            {
+                // A borrower takes another session instead. If even an unused one has expired, the
+                // session renews itself, which bounds the number of attempts.
+                if self.loan.is_some() && sequence > 1 {
+                    self.displace_all(failure);
+                    return Verdict::Expired;
+                }
+                self.renewing = true;
+                self.in_flight.iter_mut().for_each(|flight| flight.sent = false);
+                Verdict::Renew
+            }
+            Err(Rejection::Failed(failure)) => {
+                self.reject(at, sequence, failure);
+                Verdict::Continue
+            }
+            // The append may or may not be stored: the node answered `Unsure`, or another rejection
+            // that leaves the outcome unknown.
+            Err(_) => Verdict::Resend,
+        }
     }
 
     /// The failure that keeps the session from accepting more batches, if there is one.
@@ -580,29 +661,39 @@ impl State {
         rejected.unwrap_or(self.in_flight.len())
     }
 
-    /// Records that the append `sequence` was refused permanently. Only the earliest refusal is
-    /// kept.
-    fn reject(&mut self, sequence: u64, failure: Failure) -> Verdict {
+    /// Records that `in_flight[at]`, which has the number `sequence`, was refused permanently. Only
+    /// the earliest refusal is kept.
+    fn reject(&mut self, at: usize, sequence: u64, mut failure: Failure) {
+        // If an earlier attempt may have stored this append, a refusal of the retry does not prove
+        // that the append is not in the log. A failed condition does prove it, because nodes check
+        // conditions only after looking for a duplicate.
+        if !is_log_condition(failure.code) && self.in_flight[at].maybe_stored {
+            failure.outcome = Outcome::Unknown;
+        }
+
+        // After an unknown outcome, the later appends may be stored too.
+        let is_unknown = failure.outcome == Outcome::Unknown;
+        for flight in self.in_flight.range_mut(at..) {
+            flight.maybe_stored |= std::mem::take(&mut flight.sent) && is_unknown;
+        }
+
         if self.rejected.as_ref().is_none_or(|rejected| sequence < rejected.sequence) {
             self.rejected = Some(Rejected { sequence, failure });
         }
-        self.maybe_fail()
+        self.maybe_fail();
     }
 
     /// Reports a permanent refusal, once all earlier appends are answered.
-    fn maybe_fail(&mut self) -> Verdict {
-        let is_due = |rejected: &Rejected| self.position(rejected.sequence).is_none_or(|at| at == 0);
-        let Some(Rejected { failure, .. }) = self.rejected.clone().filter(is_due) else { return Verdict::Continue };
+    fn maybe_fail(&mut self) {
+        let is_due = |rejected: &&Rejected| self.position(rejected.sequence).is_none_or(|at| at == 0);
+        let Some(Rejected { failure, .. }) = self.rejected.as_ref().filter(is_due).cloned() else { return };
         self.progress = Instant::now();
 
-        // After any other failure, the later appends may be stored or would fail alike.
-        let concerns_one = failure.outcome == Outcome::Refused
-            && !matches!(failure.code, ErrorCode::DiskFull | ErrorCode::SessionExpired | ErrorCode::Unavailable);
-        if concerns_one && self.in_flight.front().is_some_and(|flight| flight.waiter.is_some()) {
-            return self.refuse_first(failure);
+        if self.loan.is_some() && failure.outcome == Outcome::Refused && !self.in_flight.is_empty() {
+            self.refuse_first(failure);
+        } else {
+            self.fail(0, failure);
         }
-        self.fail(0, failure);
-        Verdict::Continue
     }
 
     fn position(&self, sequence: u64) -> Option<usize> {
@@ -630,6 +721,7 @@ impl State {
             self.bytes -= flight.group.body().len();
             self.next_unsent = self.next_unsent.saturating_sub(1);
             self.last_ack = Some(ack);
+            self.window = WINDOW_GROUPS.min(self.window + 1);
 
             match flight.waiter {
                 // The send fails only if the `append` call was cancelled.

@@ -7,132 +7,36 @@
 //! A stream uses the leader's TCP connection if there is one. Otherwise it uses QUIC, and moves to
 //! TCP once that can be dialled.
 
-use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use graven_protocol::append::{Answer, Rejection, decode_answer};
-use graven_protocol::{ErrorCode, Failure, LeaderView, Outcome, Request, Response, StreamKind};
+use graven_protocol::{ErrorCode, Failure, LeaderView, Outcome, StreamKind};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::session::{Session, Verdict};
+use super::lane::Lanes;
+use super::session::Verdict;
+use super::sessions::Sessions;
 use crate::backoff::Backoff;
 use crate::client::calls::runtime::vanished;
 use crate::client::connection::leader::SILENT_LEADER_TIMEOUT;
 use crate::client::connection::link::{Link, TransportChoice};
 use crate::client::connection::pool::ConnectionPool;
 use crate::client::connection::standby;
-use crate::client::unexpected;
 use crate::framing::append_io::{StreamReader, StreamWriter};
 use crate::framing::chunk_writer::ChunkBuffer;
 use crate::lock::lock;
 
-/// All append sessions of a client, and the queues through which its background tasks serve them.
-#[derive(Debug, Default)]
-pub(crate) struct Sessions {
-    by_id: Mutex<HashMap<u64, Arc<Session>>>,
-    /// The sessions that have unsent appends, served round-robin.
-    unsent: Mutex<VecDeque<Arc<Session>>>,
-    /// Wakes the sending task when a session has unsent appends.
-    work: Notify,
-    /// Set while a session is being opened. The sending task then opens the append stream early,
-    /// before the session's first append.
-    is_expected: AtomicBool,
-    /// Wakes the task that checks timeouts, which sleeps while no append is in flight.
-    in_flight: Notify,
-    /// Sessions that wait for a new id: see [`Verdict::Renew`].
-    expired: Mutex<Vec<Arc<Session>>>,
-    has_expired: Notify,
-}
-
-impl Sessions {
-    pub(crate) fn add(&self, session: &Arc<Session>) {
-        let mut sessions = lock(&self.by_id);
-        sessions.retain(|_, session| !session.is_over());
-        sessions.insert(session.id(), session.clone());
-    }
-
-    /// Makes the sending task open the append stream now, although no append is queued yet.
-    pub(crate) fn expect_appends(&self) {
-        self.is_expected.store(true, Ordering::Relaxed);
-        self.work.notify_one();
-    }
-
-    pub(crate) fn remove(&self, session: &Session) {
-        // If a late renewal adds the session again, the next `add` discards it.
-        session.finish();
-        lock(&self.by_id).remove(&session.id());
-    }
-
-    /// Queues a session that has unsent appends, and wakes both the sending task and the task that
-    /// checks timeouts.
-    pub(crate) fn announce(&self, session: &Arc<Session>) {
-        lock(&self.unsent).push_back(session.clone());
-        self.work.notify_one();
-        self.in_flight.notify_one();
-    }
-
-    /// Fills `out` with about [`WRITE_BYTES`] of unsent appends, taken from the sessions in
-    /// round-robin order.
-    fn collect(&self, out: &mut ChunkBuffer) {
-        let mut budget = WRITE_BYTES;
-        while budget > 0 {
-            let Some(session) = lock(&self.unsent).pop_front() else { return };
-            if session.take_unsent(&mut budget, out) {
-                lock(&self.unsent).push_back(session);
-            }
-        }
-    }
-
-    /// Marks all unanswered appends as unsent, so that they are resent on the next stream.
-    fn rewind(&self) {
-        let mut ready = lock(&self.unsent);
-        ready.clear();
-        ready.extend(lock(&self.by_id).values().filter(|session| session.rewind()).cloned());
-    }
-
-    fn queue_renewal(&self, session: &Arc<Session>) {
-        lock(&self.expired).push(session.clone());
-        self.has_expired.notify_one();
-    }
-
-    fn renew(&self, session: &Arc<Session>, id: u64) {
-        let mut sessions = lock(&self.by_id);
-        sessions.remove(&session.id());
-        session.renew(id);
-        sessions.insert(id, session.clone());
-        drop(sessions);
-        self.announce(session);
-    }
-
-    fn all(&self) -> Vec<Arc<Session>> {
-        lock(&self.by_id).values().cloned().collect()
-    }
-
-    fn abort(&self, failure: &Failure) {
-        self.all().into_iter().for_each(|session| session.abort(failure.clone()));
-    }
-
-    /// Whether an append was written to the current stream and is not answered yet.
-    fn has_sent(&self) -> bool {
-        lock(&self.by_id).values().any(|session| session.has_sent())
-    }
-
-    fn has_work(&self) -> bool {
-        !lock(&self.unsent).is_empty()
-    }
-}
-
 /// The client's background task for appends: sends them, times them out, and replaces expired
 /// sessions. Runs until the client is dropped or its runtime ends.
-pub(crate) fn run(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>) -> impl Future<Output = ()> {
+pub(crate) fn run(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>, lanes: Arc<Lanes>) -> impl Future<Output = ()> {
     // The guard exists before the first poll, which may never come.
-    let running = Running { pool, sessions };
+    let running = Running { pool, sessions, lanes };
     async move {
-        let Running { pool, sessions } = &running;
+        let Running { pool, sessions, .. } = &running;
         tokio::join!(send_to_leader(pool, sessions), expire_unanswered(pool, sessions), renew_expired(pool, sessions));
     }
 }
@@ -141,25 +45,23 @@ pub(crate) fn run(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>) -> impl Fu
 struct Running {
     pool: Arc<ConnectionPool>,
     sessions: Arc<Sessions>,
+    lanes: Arc<Lanes>,
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
         self.pool.runtime.on_end();
         self.sessions.abort(&vanished(Outcome::Refused));
+        self.lanes.abort(&vanished(Outcome::Refused));
     }
 }
 
-/// Replaces each session that cannot continue, and moves its pending appends to the new session.
+/// Replaces each session that has expired, and moves its pending appends to the new session.
 async fn renew_expired(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
     loop {
-        let Some(session) = lock(&sessions.expired).pop() else {
-            sessions.has_expired.notified().await;
-            continue;
-        };
-        match pool.ask_leader(&Request::OpenSession).await {
-            Ok(Response::SessionOpened { session: id }) => sessions.renew(&session, id),
-            Ok(other) => session.abort(unexpected(&other)),
+        let session = sessions.next_expired().await;
+        match pool.open_session().await {
+            Ok(id) => sessions.renew(&session, id),
             // Each waiting append has a deadline of its own.
             Err(Failure { code: ErrorCode::Unavailable | ErrorCode::Timeout, .. })
                 if session.in_flight() > 0 && pool.fatal_leader_failure().is_none() =>
@@ -167,7 +69,7 @@ async fn renew_expired(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
                 pool.pause().await;
                 sessions.queue_renewal(&session);
             }
-            Err(failure) => session.abort(Failure { outcome: Outcome::Refused, ..failure }),
+            Err(failure) => session.abort(failure),
         }
     }
 }
@@ -175,35 +77,43 @@ async fn renew_expired(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
 /// Fails sessions that get no answer within the timeout.
 async fn expire_unanswered(pool: &ConnectionPool, sessions: &Sessions) {
     loop {
-        let open = sessions.all();
-        if open.iter().all(|session| session.in_flight() == 0) {
+        if sessions.is_idle() {
             sessions.in_flight.notified().await;
         }
+
         let now = Instant::now();
-        for session in &open {
-            if session.expire(now, pool.timeout, || pool.connection_errors()) == Verdict::Renew {
-                sessions.queue_renewal(session);
-            }
+        for session in sessions.all() {
+            session.expire(now, pool.timeout, || pool.connection_errors());
         }
         tokio::time::sleep(pool.timeout / EXPIRE_CHECKS).await;
     }
 }
 
 async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
+    let mut views = pool.view();
+    let mut has_appended = false;
     loop {
         // The previous append stream, if any, is gone. All unanswered appends must be resent on the
         // next stream.
         sessions.rewind();
         while !sessions.is_expected.swap(false, Ordering::Relaxed) && !sessions.has_work() {
-            sessions.work.notified().await;
+            tokio::select! {
+                () = sessions.work.notified() => {}
+                // An idle writer follows the leader, so that its next append is sent at once.
+                Ok(()) = views.changed(), if has_appended => break,
+            }
         }
+        has_appended = true;
 
         if let Some(failure) = pool.fatal_leader_failure() {
+            sessions.on_stream_lost();
             sessions.abort(&failure);
             continue;
         }
+        views.mark_unchanged();
         let Ok(link) = pool.leader_link_for(TransportChoice::Appends).await else {
             // No leader is known yet. That is normal when a client starts.
+            sessions.on_stream_lost();
             pool.pause().await;
             if pool.view().borrow().leader.is_some() {
                 sessions.expect_appends();
@@ -222,8 +132,11 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             },
         };
 
+        if matches!(end, End::Lost | End::NotLeader(_)) {
+            sessions.on_stream_lost();
+        }
         match end {
-            End::Superseded => {}
+            End::Superseded => sessions.expect_appends(),
             // The TCP connection was lost, perhaps because the node's process ended. Probe the node
             // at once, because the QUIC connection to it would fail only much later.
             End::Lost if link.tcp().is_some() => tokio::select! {
@@ -291,6 +204,7 @@ async fn serve(
 ) -> End {
     let progress = Progress::new();
     let is_leaving = AtomicBool::new(false);
+    sessions.on_stream_opened();
 
     let switch = async {
         tokio::select! {
@@ -393,21 +307,16 @@ async fn read(sessions: &Sessions, progress: &Progress, mut recv: impl StreamRea
 /// Passes answers to their sessions. Returns `Some` if an answer requires abandoning the stream.
 fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
     let mut end = None;
-    let by_id = lock(&sessions.by_id);
     for Answer { session, sequence, result } in answers.drain(..) {
-        let verdict = match (by_id.get(&session), result) {
-            (Some(session), result) => session.on_answer(sequence, result),
-            (None, Err(Rejection::Failed(failure))) if session == 0 => return Some(End::Refused(failure)),
-            // An answer for an unknown session is ignored: the user has dropped that session.
-            (None, _) => Verdict::Continue,
+        let verdict = match result {
+            Err(Rejection::Failed(failure)) if session == 0 => return Some(End::Refused(failure)),
+            result => sessions.on_answer(session, sequence, result),
         };
 
         match verdict {
-            Verdict::Continue => {}
             Verdict::NotLeader(view) => end = Some(End::NotLeader(view)),
             Verdict::Resend if end.is_none() => end = Some(End::Resend),
-            Verdict::Resend => {}
-            Verdict::Renew => sessions.queue_renewal(&by_id[&session]),
+            Verdict::Continue | Verdict::Resend | Verdict::Renew | Verdict::Expired | Verdict::Ended => {}
         }
     }
     end
@@ -486,9 +395,6 @@ impl Progress {
 /// Mean time that an append stream stays on QUIC before the client dials TCP. The delay spares
 /// short-lived clients the handshake. It is randomised, so that many clients do not dial at once.
 const TCP_DELAY: Duration = Duration::from_secs(1);
-/// Bytes of appends per write to the stream: small enough to be fair between sessions, and large
-/// enough to fill the flow-control window in a few writes.
-const WRITE_BYTES: usize = 256 << 10;
 /// Maximum number of chunks per read from the append stream: enough for a few hundred answers.
 const CHUNKS_PER_READ: usize = 16;
 /// Before a switch to another connection, the client stops sending and waits this long for

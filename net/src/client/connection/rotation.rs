@@ -48,7 +48,3 @@ impl Rotation {
         }
     }
 }
-
-/// How long a new subscription without an end, or a new watch, waits for a node to have room. That
-/// is enough for a node to learn that the program has just dropped another one.
-pub(crate) const LIMIT_PATIENCE: Duration = Duration::from_secs(2);

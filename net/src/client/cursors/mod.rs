@@ -73,7 +73,7 @@ impl Cursor {
     /// the outcome is unknown, the cursor may have moved.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the move.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn advance(&self, offset: u64) -> Result<u64, RequestError> {
         moved(self.ask(Request::AdvanceCursor { name: self.name.clone(), offset }).await?)
     }
@@ -84,7 +84,7 @@ impl Cursor {
     /// As [`Cursor::advance`].
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the move.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn set(&self, offset: u64) -> Result<u64, RequestError> {
         // Not retried after a lost answer: a retry could undo another client's later advance.
         let request = Request::SetCursor { name: self.name.clone(), offset };
@@ -99,7 +99,7 @@ impl Cursor {
     /// `forbidden`. If the outcome is unknown, the cursor may be removed.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the removal.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn remove(&self) -> Result<Option<u64>, RequestError> {
         // Not retried after a lost answer: a retry could delete a cursor that another client has
         // recreated in the meantime.

@@ -8,7 +8,7 @@
 //! does not confirm a release within a third of the time to live, the client stops renewing the
 //! lease. The lock is then freed when the lease expires.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use std::time::Duration;
 use graven_protocol::locks::RENEWED_MAX;
 use graven_protocol::{Request, Response};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 
 use crate::client::calls::queue::Queue;
 use crate::client::connection::pool::ConnectionPool;
@@ -109,6 +110,10 @@ impl Lease {
         self.end.send_replace(Duration::ZERO)
     }
 
+    fn begin_release(&self, number: u64) {
+        lock(&self.releasing).entry(number).or_insert_with(since_boot);
+    }
+
     /// Whether to renew the lease now. `false` while the release of a lock is overdue, so that the
     /// lease expires and frees the lock.
     fn wants_renewal(&self, now: Duration) -> bool {
@@ -133,11 +138,40 @@ pub(crate) enum LeaseJob {
     End(Arc<Lease>, Duration, Option<oneshot::Sender<()>>),
 }
 
+/// The queue of the task that renews leases. It needs no bound, because each session or lock causes
+/// at most two jobs.
+#[derive(Debug, Clone)]
+pub(crate) struct LeaseJobs {
+    queue: mpsc::UnboundedSender<(LeaseJob, Unfinished)>,
+    unfinished: watch::Sender<()>,
+}
+
+/// Counts a job as unfinished until it is dropped.
+type Unfinished = watch::Receiver<()>;
+type JobReceiver = mpsc::UnboundedReceiver<(LeaseJob, Unfinished)>;
+
+impl LeaseJobs {
+    pub(crate) fn new() -> (LeaseJobs, JobReceiver) {
+        let (queue, jobs) = mpsc::unbounded_channel();
+        (LeaseJobs { queue, unfinished: watch::Sender::new(()) }, jobs)
+    }
+
+    pub(crate) fn queue(&self, job: LeaseJob) {
+        // Fails only after the runtime has shut down, when nothing is renewed any more.
+        let _ = self.queue.send((job, self.unfinished.subscribe()));
+    }
+
+    /// Whether all leases that were to end have ended.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.unfinished.is_closed()
+    }
+}
+
 /// Releases a lock. `number` identifies the lock request within the lease. Retries until the leader
 /// confirms the release or the lease ends.
 pub(crate) async fn release(pool: &Arc<ConnectionPool>, lease: &Lease, number: u64) {
     let request = Request::ReleaseLock { lease: lease.id, number };
-    lock(&lease.releasing).insert(number, since_boot());
+    lease.begin_release(number);
 
     let confirmed = async {
         // Retries after every kind of failure: even a reachable leader cannot commit while disks
@@ -161,48 +195,77 @@ async fn end(pool: &Arc<ConnectionPool>, lease: &Lease, end: Duration) {
     }
 }
 
-/// The background task that renews a client's leases and runs [`LeaseJob`]s. Ends when the client
-/// and all its sessions are dropped.
-pub(crate) async fn renew_leases(pool: Arc<ConnectionPool>, mut jobs: mpsc::UnboundedReceiver<LeaseJob>) {
-    let mut leases: BTreeMap<u64, Weak<Lease>> = BTreeMap::new();
+/// The background task that renews a client's leases and runs [`LeaseJob`]s. Aborting it aborts
+/// those jobs.
+pub(crate) async fn renew_leases(pool: Arc<ConnectionPool>, mut jobs: JobReceiver) {
+    let mut keeper = Keeper::default();
     let mut next_check = Duration::ZERO;
     loop {
-        let wait = if leases.is_empty() { Duration::MAX } else { next_check.saturating_sub(since_boot()) };
-        match tokio::time::timeout(wait, jobs.recv()).await {
-            Ok(Some(job)) => start(&pool, &mut leases, job),
-            Ok(None) => return,
-            Err(_) => {}
+        let wait = next_check.saturating_sub(since_boot());
+        tokio::select! {
+            job = jobs.recv() => match job {
+                Some((job, unfinished)) => keeper.on_job(&pool, job, unfinished),
+                None => return,
+            },
+            Some(_) = keeper.releases.join_next() => {}
+            Some(_) = keeper.ends.join_next() => {}
+            () = tokio::time::sleep(wait), if !keeper.leases.is_empty() => {}
         }
+        keeper.start_releases(&pool);
 
         // Checks for due renewals after every job, not only when the timer fires, so that a stream
         // of jobs cannot starve the renewals.
         if since_boot() >= next_check {
-            leases.retain(|_, lease| lease.upgrade().is_some_and(|lease| lease.is_live()));
-            renew(&pool, &leases).await;
+            keeper.leases.retain(|_, lease| lease.upgrade().is_some_and(|lease| lease.is_live()));
+            renew(&pool, &keeper.leases).await;
             next_check = since_boot() + CHECK_INTERVAL;
         }
     }
 }
 
-fn start(pool: &Arc<ConnectionPool>, leases: &mut BTreeMap<u64, Weak<Lease>>, job: LeaseJob) {
-    let pool = pool.clone();
-    match job {
-        LeaseJob::Keep(lease) => {
-            if let Some(id) = lease.upgrade().map(|lease| lease.id) {
-                leases.insert(id, lease);
+/// The state of the task that renews leases.
+#[derive(Default)]
+struct Keeper {
+    leases: BTreeMap<u64, Weak<Lease>>,
+    /// The releases beyond [`RELEASES_MAX`], each with the number of its claim.
+    queued: VecDeque<(Arc<Lease>, u64)>,
+    releases: JoinSet<()>,
+    ends: JoinSet<()>,
+}
+
+impl Keeper {
+    fn on_job(&mut self, pool: &Arc<ConnectionPool>, job: LeaseJob, unfinished: Unfinished) {
+        match job {
+            LeaseJob::Keep(lease) => {
+                if let Some(id) = lease.upgrade().map(|lease| lease.id) {
+                    self.leases.insert(id, lease);
+                }
+            }
+            // A client that is dropped need not wait for this job: the lease's end follows it.
+            LeaseJob::Release(lease, number) => {
+                lease.begin_release(number);
+                self.queued.push_back((lease, number));
+            }
+            LeaseJob::End(lease, until, ended) => {
+                let pool = pool.clone();
+                self.ends.spawn(task::boxed(async move {
+                    end(&pool, &lease, until).await;
+                    drop(unfinished);
+                    if let Some(ended) = ended {
+                        // Fails only if the caller has stopped waiting for the lease to end.
+                        let _ = ended.send(());
+                    }
+                }));
             }
         }
-        LeaseJob::Release(lease, number) => {
-            task::spawn(async move { release(&pool, &lease, number).await });
-        }
-        LeaseJob::End(lease, until, ended) => {
-            task::spawn(async move {
-                end(&pool, &lease, until).await;
-                if let Some(ended) = ended {
-                    // Fails only if the caller has stopped waiting for the lease to end.
-                    let _ = ended.send(());
-                }
-            });
+    }
+
+    fn start_releases(&mut self, pool: &Arc<ConnectionPool>) {
+        while self.releases.len() < RELEASES_MAX
+            && let Some((lease, number)) = self.queued.pop_front()
+        {
+            let pool = pool.clone();
+            self.releases.spawn(task::boxed(async move { release(&pool, &lease, number).await }));
         }
     }
 }
@@ -223,6 +286,9 @@ async fn renew(pool: &Arc<ConnectionPool>, leases: &BTreeMap<u64, Weak<Lease>>) 
     }
 }
 
+/// Maximum number of background releases in flight: as many requests as a node runs for one client.
+/// During an outage, each cancelled claim would otherwise keep a task that retries.
+const RELEASES_MAX: usize = 64;
 /// Delay between attempts to release a lock or to end a lease.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often the client looks for leases to renew: a tenth of the shortest allowed time to live.

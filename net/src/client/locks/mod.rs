@@ -94,7 +94,7 @@ impl Client {
         }
 
         let lease = Arc::new(Lease::new(id, ttl, sent));
-        self.inner.queue_lease_job(LeaseJob::Keep(Arc::downgrade(&lease)));
+        self.inner.leases.queue(LeaseJob::Keep(Arc::downgrade(&lease)));
         Ok(Session { handle: Arc::new(Handle { lease, inner: self.inner.clone() }) })
     }
 
@@ -262,7 +262,7 @@ impl Session {
     /// session's time to live.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the end of the session.
+    /// Once the future was polled, dropping it stops the waiting, not the end of the session.
     pub async fn end(self) {
         let (ended, wait) = oneshot::channel();
         self.handle.end(Some(ended));
@@ -363,7 +363,7 @@ impl Drop for Held {
     fn drop(&mut self) {
         let Handle { lease, inner } = &*self.session.handle;
         if !self.is_released && lease.is_live() {
-            inner.queue_lease_job(LeaseJob::Release(lease.clone(), self.number));
+            inner.leases.queue(LeaseJob::Release(lease.clone(), self.number));
         }
     }
 }
@@ -372,7 +372,7 @@ impl Handle {
     fn end(&self, ended: Option<oneshot::Sender<()>>) {
         let until = self.lease.close();
         if until > since_boot() {
-            self.inner.queue_lease_job(LeaseJob::End(self.lease.clone(), until, ended));
+            self.inner.leases.queue(LeaseJob::End(self.lease.clone(), until, ended));
         }
     }
 }
@@ -384,11 +384,6 @@ impl Drop for Handle {
 }
 
 impl Inner {
-    fn queue_lease_job(&self, job: LeaseJob) {
-        // Fails only after the runtime has shut down, when nothing is renewed any more.
-        let _ = self.lease_jobs.send(job);
-    }
-
     /// Asks who holds a lock. With `known`, this is a long poll: the node answers when the holder's
     /// fencing token differs from `known`, or after a few seconds.
     async fn holder(&self, lock: &LockName, known: Option<u64>) -> Result<Option<LockHolder>, Failure> {

@@ -169,7 +169,7 @@ impl Client {
     /// retried, because that could delete a newer snapshot of the same name.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the waiting, not the deletion.
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
     pub async fn drop_snapshot(&self, name: &str) -> Result<(), RequestError> {
         match self.inner.pool.ask_leader_once(&Request::DropSnapshot { name: name.to_owned() }).await? {
             Response::SnapshotDropped => Ok(()),

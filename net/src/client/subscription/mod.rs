@@ -45,7 +45,7 @@ use self::replay::{AtEnd, Replay};
 use super::calls::Budget;
 use super::calls::runtime::vanished;
 use super::connection::link::{Link, TransportChoice};
-use super::connection::rotation::{LIMIT_PATIENCE, Rotation};
+use super::connection::rotation::Rotation;
 use super::snapshots::{Download, SnapshotItem};
 use super::streams::{start_in, stream_start};
 use super::{Client, Inner, RequestError, StreamError, SubscribeOptions};
@@ -444,8 +444,6 @@ impl SubscriptionTask {
 
             if Instant::now() >= deadline {
                 self.nodes.check_limit(Duration::ZERO)?;
-            } else if !self.begun && self.options.until.is_none() {
-                self.nodes.check_limit(LIMIT_PATIENCE)?;
             }
             pool.before_retry(deadline, || pool.no_node("sent the log", last_error.take())).await?;
         }

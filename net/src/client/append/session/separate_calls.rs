@@ -1,92 +1,153 @@
-//! Takes one call's append out of a session that it shares with other calls: when the call is
-//! cancelled, refused or overdue.
+//! A session that is borrowed from the pool, for the appends of separate calls.
+//!
+//! Such a session ends when one of its appends is refused or overdue. The other calls must not fail
+//! with it, so it hands back those that no node can store, and its borrower sends them again.
 
-use graven_protocol::{ErrorCode, Failure};
+use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::time::Instant;
 
-use super::{InFlight, State, Verdict, is_log_condition};
+use super::{InFlight, Session, State};
+use crate::client::AppendOptions;
+use crate::client::append::batch::Batch;
+use crate::client::append::{Append, Call};
+use crate::client::session_pool::IdleSession;
+use crate::lock::lock;
+
+/// The state of a session that only a borrowed one has.
+#[derive(Debug, Default)]
+pub(super) struct Loan {
+    /// Appends that no node can store under their sequence numbers, in their order.
+    pub(super) displaced: Vec<InFlight>,
+    /// The `fence` field of the append to a stream whose refusal has ended the session.
+    refused_stream: Option<u64>,
+    /// The sequence number that a refusal has left unused.
+    refused_sequence: Option<u64>,
+}
+
+/// What a borrower gets back from a session that has ended.
+#[derive(Debug)]
+pub(crate) struct Leftovers {
+    /// The calls to send again, in their order.
+    pub(crate) calls: Vec<Call>,
+    pub(crate) refused_stream: Option<u64>,
+    /// The number of appends that the session allowed in flight at its end.
+    pub(crate) window: usize,
+    pub(crate) progress: Instant,
+}
+
+impl Session {
+    /// A session that continues `idle`, with at first `window` appends in flight.
+    pub(crate) fn borrowed(idle: IdleSession, window_bytes: usize, window: usize) -> Session {
+        let session = Session::new(idle.id, window_bytes);
+        let mut state = lock(&session.state);
+        state.next_sequence = idle.next_sequence;
+        state.window = window;
+        state.loan = Some(Loan::default());
+        drop(state);
+        session
+    }
+
+    /// Takes the calls that must be sent again. Only after the session has [ended](Session::ended).
+    pub(crate) fn take_leftovers(&self) -> Leftovers {
+        let mut state = lock(&self.state);
+        let (displaced, refused_stream) = match &mut state.loan {
+            Some(loan) => (std::mem::take(&mut loan.displaced), loan.refused_stream),
+            None => (Vec::new(), None),
+        };
+
+        let calls = displaced.into_iter().map(InFlight::into_call).collect();
+        Leftovers { calls, refused_stream, window: state.window, progress: state.progress }
+    }
+
+    /// Ends the loan, if the borrower has finished and no attempt with an unused sequence number
+    /// can still be stored. Such an attempt would be taken for the next borrower's append.
+    pub(crate) fn maybe_end_loan(&self) -> Option<IdleSession> {
+        let mut state = lock(&self.state);
+        if !state.finished || state.unanswered > 0 || !state.is_idle() {
+            return None;
+        }
+
+        let unused = state.failure.is_none().then_some(state.next_sequence);
+        let next_sequence = state.loan.as_ref()?.refused_sequence.or(unused)?;
+        if state.last_in_doubt >= next_sequence {
+            return None;
+        }
+
+        state.loan = None;
+        Some(IdleSession { id: state.id, next_sequence })
+    }
+}
 
 impl State {
-    /// Removes the appends of cancelled calls that were never sent. Returns whether there were any.
-    pub(super) fn withdraw_cancelled(&mut self) -> bool {
-        let Some(at) = self.in_flight.range(self.next_unsent..).position(InFlight::is_withdrawn) else { return false };
-
-        // Appends are written in order, so no node has seen the sequence numbers from `first` on.
-        let first = self.next_unsent + at;
-        let mut unsent = self.in_flight.split_off(first);
-        self.next_sequence -= unsent.len() as u64;
-        unsent.retain(|flight| !flight.is_withdrawn());
-        self.in_flight.append(&mut unsent);
-        self.renumber_from(first);
-        true
-    }
-
-    /// Refuses the oldest append, and lets the appends of other calls continue. None of those was
+    /// Ends the session after a definite refusal of its oldest append. None of the others is
     /// stored, because a node stores a session's appends in order.
-    pub(super) fn refuse_first(&mut self, failure: Failure) -> Verdict {
-        let first = &self.in_flight[0];
-        let stream = first.group.header().fence;
+    pub(super) fn refuse_first(&mut self, failure: Failure) {
+        let Some(first) = self.in_flight.front().map(|flight| *flight.group.header()) else { return };
         let concerns_stream = matches!(failure.code, ErrorCode::NotFound | ErrorCode::Closed | ErrorCode::Forbidden);
-        // A sequence number can be used again only if no other attempt with it may still arrive.
-        let keeps_session = self.in_flight.len() == 1 && !first.maybe_stored && is_log_condition(failure.code);
+        let concerns_all =
+            matches!(failure.code, ErrorCode::DiskFull | ErrorCode::SessionExpired | ErrorCode::Unavailable);
 
-        for (position, flight) in std::mem::take(&mut self.in_flight).into_iter().enumerate() {
-            if position > 0 && !(concerns_stream && flight.group.header().fence == stream) {
-                self.in_flight.push_back(InFlight { sent: false, maybe_stored: false, ..flight });
-            } else if let Some(waiter) = flight.waiter {
-                self.bytes -= flight.group.body().len();
-                let _ = waiter.send(Err(failure.clone()));
-            }
-        }
-        self.rejected = None;
-        self.next_unsent = 0;
-        self.renewals = 0;
+        let is_refused = |flight: &InFlight| {
+            let header = flight.group.header();
+            concerns_all || header.sequence == first.sequence || (concerns_stream && header.fence == first.fence)
+        };
+        let (refused, displaced): (Vec<_>, Vec<_>) = self.in_flight.drain(..).partition(is_refused);
+        self.window = self.window.saturating_sub(displaced.len().div_ceil(2)).max(1);
 
-        if keeps_session {
-            self.next_sequence -= 1;
-        } else if self.in_flight.is_empty() {
-            self.failure = Some(failure);
-        } else {
-            self.renewing = true;
-            return Verdict::Renew;
-        }
-        Verdict::Continue
+        // After these two, the fault may lie with the session, such as one of an earlier identity.
+        let is_usable = !matches!(failure.code, ErrorCode::SessionExpired | ErrorCode::Forbidden);
+        self.loan = Some(Loan {
+            displaced,
+            refused_stream: first.fence.filter(|_| !concerns_all),
+            refused_sequence: first.sequence.filter(|_| is_usable),
+        });
+
+        self.in_flight = refused.into();
+        self.fail(0, failure);
     }
 
-    /// Gives up on the session after its oldest append has timed out. Only appends that no node may
-    /// have stored, and that are not overdue themselves, continue in a new session.
-    pub(super) fn expire_calls(
-        &mut self,
-        is_overdue: impl Fn(Instant) -> bool,
-        sent: &Failure,
-        unsent: Failure,
-    ) -> Verdict {
+    /// Ends a session that the cluster has expired, and hands back all its appends. Only while no
+    /// node may have stored one of them.
+    pub(super) fn displace_all(&mut self, failure: Failure) {
+        let displaced = self.in_flight.drain(..).collect();
+        self.loan = Some(Loan { displaced, ..Loan::default() });
+        self.fail(0, failure);
+    }
+
+    /// Ends the session after its oldest append has timed out. Hands back the appends that no node
+    /// may have stored. Their borrower refuses those that are overdue themselves.
+    pub(super) fn expire_calls(&mut self, sent: &Failure, unsent: Failure) {
         let mut rejected = self.rejected.take();
-        for flight in std::mem::take(&mut self.in_flight) {
+        let mut displaced = Vec::new();
+
+        for (position, flight) in self.in_flight.drain(..).enumerate() {
             let refusal = rejected.take_if(|rejected| Some(rejected.sequence) == flight.group.header().sequence);
             let answer = match (flight.ack, refusal) {
                 (Some(ack), _) => Ok(ack),
                 _ if flight.may_have_arrived() => Err(sent.clone()),
                 (None, Some(refusal)) => Err(refusal.failure),
-                _ if is_overdue(flight.since) => Err(unsent.clone()),
+                _ if position == 0 => Err(unsent.clone()),
                 _ => {
-                    self.in_flight.push_back(flight);
+                    displaced.push(flight);
                     continue;
                 }
             };
-
-            self.bytes -= flight.group.body().len();
             if let Some(waiter) = flight.waiter {
                 let _ = waiter.send(answer);
             }
         }
 
-        self.next_unsent = 0;
-        if self.in_flight.is_empty() {
-            self.failure = Some(unsent);
-        } else if !std::mem::replace(&mut self.renewing, true) {
-            return Verdict::Renew;
-        }
-        Verdict::Continue
+        self.loan = Some(Loan { displaced, ..Loan::default() });
+        self.fail(0, Failure { outcome: Outcome::Refused, ..unsent });
+    }
+}
+
+impl InFlight {
+    fn into_call(self) -> Call {
+        // The records already have their stream's header, and `fence` identifies that stream.
+        let header = self.group.header();
+        let options = AppendOptions { expect: header.expected_offset, fence: header.fence };
+        let append = Append { batch: Batch::of_group(&self.group), options, stream: None };
+        Call { append, waiter: self.waiter, since: self.since }
     }
 }

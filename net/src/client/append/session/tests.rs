@@ -1,12 +1,14 @@
 //! Tests of one session against the answers of a node.
 
 use super::*;
+use crate::client::append::{Answer, Append};
+use crate::client::session_pool::IdleSession;
 
 async fn session_with(groups: usize) -> Session {
     let session = Session::new(7, 1 << 20);
     for number in 0..groups {
         let mut batch = [number.to_string()].into_iter().collect::<Batch>();
-        session.push(&mut batch, Conditions::default(), &mut None).await.unwrap();
+        session.push(&mut batch, Conditions::default()).await.unwrap();
     }
     session.take_unsent(&mut (1 << 20), &mut ChunkBuffer::default());
     session
@@ -50,10 +52,14 @@ async fn refusal_after_unanswered_groups_is_unknown() {
     assert_eq!((failure.code, failure.outcome), (ErrorCode::DiskFull, Outcome::Unknown));
 }
 
-fn call(session: &Session) -> oneshot::Receiver<Result<Ack, Failure>> {
-    let (waiter, answer) = oneshot::channel();
-    let mut batch = ["record"].into_iter().collect::<Batch>();
-    session.try_push(&mut batch, Conditions::default(), &mut Some(waiter)).unwrap().expect("room");
+fn borrowed() -> Session {
+    Session::borrowed(IdleSession { id: 7, next_sequence: 5 }, 1 << 20, WINDOW_GROUPS)
+}
+
+fn call(session: &Session) -> Answer {
+    let batch = ["record"].into_iter().collect::<Batch>();
+    let (mut call, answer) = Call::new(Append { batch, options: AppendOptions::default(), stream: None });
+    session.try_push_call(&mut call).expect("room");
     answer
 }
 
@@ -61,54 +67,88 @@ fn send(session: &Session) {
     session.take_unsent(&mut (1 << 20), &mut ChunkBuffer::default());
 }
 
+fn malformed() -> Failure {
+    Failure::refused(ErrorCode::Usage, "not JSON")
+}
+
 #[test]
 fn a_refusal_reaches_only_its_own_call() {
-    let session = Session::new(7, 1 << 20);
+    let session = borrowed();
     let [mut before, mut refused, mut after] = [(); 3].map(|()| call(&session));
     send(&session);
 
-    let failure = Failure::refused(ErrorCode::Usage, "not JSON");
-    assert_eq!(session.on_answer(2, Err(Rejection::Failed(failure.clone()))), Verdict::Continue);
-    assert_eq!(session.on_answer(1, Ok(ack(10))), Verdict::Renew);
-    session.renew(8);
-    send(&session);
-    session.on_answer(1, Ok(ack(11)));
+    session.on_answer(6, Err(Rejection::Failed(malformed())));
+    session.on_answer(5, Ok(ack(10)));
+    assert_eq!(before.receiver.try_recv(), Ok(Ok(ack(10))));
+    assert_eq!(refused.receiver.try_recv(), Ok(Err(malformed())));
 
-    assert_eq!(before.try_recv(), Ok(Ok(ack(10))));
-    assert_eq!(refused.try_recv(), Ok(Err(failure)));
-    assert_eq!(after.try_recv(), Ok(Ok(ack(11))));
+    let next = borrowed();
+    for mut call in session.take_leftovers().calls {
+        next.try_push_call(&mut call).expect("room");
+    }
+    send(&next);
+    next.on_answer(5, Ok(ack(11)));
+    assert_eq!(after.receiver.try_recv(), Ok(Ok(ack(11))));
+}
+
+/// A session whose first append was refused, while the second has no answer yet.
+fn refused_with_one_behind() -> Session {
+    let session = borrowed();
+    let _answers = [(); 2].map(|()| call(&session));
+    send(&session);
+
+    session.on_answer(5, Err(Rejection::Failed(malformed())));
+    assert_eq!(session.take_leftovers().calls.len(), 1);
+    session.finish();
+    session
 }
 
 #[test]
-fn a_cancelled_append_is_withdrawn_unless_it_was_sent() {
-    let session = Session::new(7, 1 << 20);
-    let sent = call(&session);
-    send(&session);
-    let [unsent, mut kept] = [(); 2].map(|()| call(&session));
-    drop((sent, unsent));
+fn a_refused_session_is_used_again_once_all_its_attempts_are_refused() {
+    let session = refused_with_one_behind();
+    assert_eq!(session.maybe_end_loan(), None);
 
+    assert_eq!(session.on_answer(6, Err(Rejection::Gap { expected: 5 })), Verdict::Ended);
+    assert_eq!(session.maybe_end_loan(), Some(IdleSession { id: 7, next_sequence: 5 }));
+    assert_eq!(session.maybe_end_loan(), None, "two borrowers would share it");
+}
+
+/// The delayed attempt could be stored, and the next borrower's append taken for its duplicate.
+#[test]
+fn a_refused_session_is_not_used_again_while_an_attempt_may_still_arrive() {
+    let lost = refused_with_one_behind();
+    lost.rewind();
+    assert_eq!(lost.maybe_end_loan(), None);
+
+    let unsure = refused_with_one_behind();
+    unsure.on_answer(6, Err(Rejection::Unsure));
+    assert_eq!(unsure.maybe_end_loan(), None);
+}
+
+#[test]
+fn a_session_is_used_again_after_a_retry_that_was_acknowledged() {
+    let session = borrowed();
+    let _answer = call(&session);
+    session.finish();
+    send(&session);
     session.rewind();
     send(&session);
 
-    assert_eq!(session.in_flight(), 2);
-    session.on_answer(1, Ok(ack(10)));
-    session.on_answer(2, Ok(ack(11)));
-    assert_eq!(kept.try_recv(), Ok(Ok(ack(11))));
+    session.on_answer(5, Ok(ack(10)));
+    assert_eq!(session.maybe_end_loan(), Some(IdleSession { id: 7, next_sequence: 6 }));
 }
 
-#[tokio::test]
-async fn an_unsent_append_outlasts_the_timeout_of_an_older_one() {
-    let session = Session::new(7, 1 << 20);
+#[test]
+fn an_unsent_append_outlasts_the_timeout_of_an_older_one() {
+    let session = borrowed();
     let timeout = Duration::from_secs(10);
     let mut old = call(&session);
     send(&session);
-    let later = Instant::now() + timeout;
-    let [mut young] = calls::as_call(later, async { [call(&session)] }).await;
+    let mut young = call(&session);
 
-    assert_eq!(session.expire(later, timeout, String::new), Verdict::Renew);
-    assert_eq!(old.try_recv().unwrap().unwrap_err().outcome, Outcome::Unknown);
-    assert!(young.try_recv().is_err());
-
-    assert_eq!(session.expire(later + timeout, timeout, String::new), Verdict::Continue);
-    assert_eq!(young.try_recv().unwrap().unwrap_err().outcome, Outcome::Refused);
+    session.expire(Instant::now() + timeout, timeout, String::new);
+    assert_eq!(old.receiver.try_recv().unwrap().unwrap_err().outcome, Outcome::Unknown);
+    let leftovers = session.take_leftovers();
+    assert_eq!(leftovers.calls.len(), 1);
+    assert_eq!(young.receiver.try_recv(), Err(oneshot::error::TryRecvError::Empty));
 }

@@ -1,0 +1,179 @@
+//! The client's idle append sessions, which appends and transactions borrow.
+//!
+//! Sessions are scarce: all clients of one name may open 1,536 at once, and then 64 a second. So a
+//! client opens one at a time, and a waiting call takes the first one that is opened or returned.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::calls::runtime::vanished;
+use super::calls::{as_call, note_progress, progress};
+use super::connection::pool::ConnectionPool;
+use super::unexpected;
+use crate::lock::lock;
+
+/// The sessions without a write in flight, and the calls that wait for one. Each borrower limits
+/// its own calls, which bounds both lists.
+#[derive(Debug)]
+pub(crate) struct SessionPool {
+    connections: Arc<ConnectionPool>,
+    state: Mutex<State>,
+    /// Held while a session is being opened.
+    opening: Arc<AsyncMutex<()>>,
+}
+
+#[derive(Debug)]
+struct State {
+    idle: Vec<IdleSession>,
+    waiters: VecDeque<oneshot::Sender<IdleSession>>,
+    /// The last answer in any session that was opened or returned.
+    progress: Instant,
+    /// The end of the backoff after a throttled opening.
+    next_opening: Instant,
+}
+
+/// A session in which no delayed write can take `next_sequence`, or a later number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct IdleSession {
+    pub(crate) id: u64,
+    pub(crate) next_sequence: u64,
+}
+
+/// A borrower's place among the waiters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// For a session that many calls will share.
+    First,
+    Last,
+}
+
+impl SessionPool {
+    pub(crate) fn new(connections: Arc<ConnectionPool>) -> Arc<SessionPool> {
+        let now = Instant::now();
+        let state = State { idle: Vec::new(), waiters: VecDeque::new(), progress: now, next_opening: now };
+        Arc::new(SessionPool { connections, state: Mutex::new(state), opening: Arc::default() })
+    }
+
+    /// Waits for a session, until the deadline of the current call. A failure is always *refused*.
+    pub(crate) async fn take(self: &Arc<Self>, priority: Priority) -> Result<IdleSession, Failure> {
+        let mut turn = {
+            let mut state = lock(&self.state);
+            if let Some(session) = state.idle.pop() {
+                return Ok(session);
+            }
+
+            let (waiter, turn) = oneshot::channel();
+            state.waiters.retain(|waiter| !waiter.is_closed());
+            match priority {
+                Priority::First => state.waiters.push_front(waiter),
+                Priority::Last => state.waiters.push_back(waiter),
+            }
+            turn
+        };
+
+        loop {
+            let opened = tokio::select! {
+                biased;
+                Ok(session) = &mut turn => {
+                    note_progress(lock(&self.state).progress);
+                    return Ok(session);
+                }
+                opened = self.open_in_turn() => opened,
+            };
+
+            note_progress(lock(&self.state).progress);
+            if let Err(failure) = opened
+                && !self.may_retry(&failure)
+            {
+                return Err(failure);
+            }
+        }
+    }
+
+    /// Hands `session` to the first waiter, or keeps it. The timeouts of all waiters then count
+    /// from the session's last `progress`.
+    pub(crate) fn put(&self, session: IdleSession, progress: Instant) {
+        let mut state = lock(&self.state);
+        state.progress = state.progress.max(progress);
+
+        while let Some(waiter) = state.waiters.pop_front() {
+            if waiter.send(session).is_ok() {
+                return;
+            }
+        }
+        state.idle.push(session);
+    }
+
+    /// Forgets the idle sessions after a borrowed one has expired. They were idle for longer.
+    pub(crate) fn on_expiry(&self) {
+        lock(&self.state).idle.clear();
+    }
+
+    fn may_retry(&self, failure: &Failure) -> bool {
+        matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout)
+            && self.connections.fatal_leader_failure().is_none()
+            && Instant::now() < self.connections.deadline()
+    }
+
+    /// Opens one session for the first waiter. The request runs in a task of its own, so that its
+    /// session is not lost if this caller gets another one first.
+    async fn open_in_turn(self: &Arc<Self>) -> Result<(), Failure> {
+        let turn = async {
+            let guard = self.opening.clone().lock_owned().await;
+            while self.backoff_end() > Instant::now() {
+                sleep_until(self.backoff_end()).await;
+            }
+            guard
+        };
+        let guard = timeout_at(self.connections.deadline(), turn).await;
+        let guard = guard.map_err(|_| self.connections.timed_out(false))?;
+
+        let opening = self.connections.runtime.spawn(as_call(progress(), self.clone().open(guard)));
+        opening.await.unwrap_or_else(|_| Err(vanished(Outcome::Refused)))
+    }
+
+    /// When the next session may be opened. The backoff ends early if no session comes back.
+    fn backoff_end(&self) -> Instant {
+        let state = lock(&self.state);
+        state.next_opening.min(state.progress + self.connections.timeout / 4)
+    }
+
+    async fn open(self: Arc<Self>, _turn: OwnedMutexGuard<()>) -> Result<(), Failure> {
+        let began = Instant::now();
+        let id = self.connections.open_session().await?;
+
+        // A client whose sessions keep coming back leaves most of its name's rate to the clients
+        // that have none.
+        let mut state = lock(&self.state);
+        if state.progress > began {
+            state.next_opening = Instant::now() + BACKOFF_FACTOR * began.elapsed().saturating_sub(UNTHROTTLED);
+        }
+        drop(state);
+
+        self.put(IdleSession { id, next_sequence: 1 }, Instant::now());
+        Ok(())
+    }
+}
+
+impl ConnectionPool {
+    /// Opens a session, and returns its id. A failure is *refused*: the session may have been
+    /// opened, but nothing was written in it.
+    pub(crate) async fn open_session(self: &Arc<Self>) -> Result<u64, Failure> {
+        let failure = match self.ask_leader(&Request::OpenSession).await {
+            Ok(Response::SessionOpened { session }) => return Ok(session),
+            Ok(other) => unexpected(&other),
+            Err(failure) => failure,
+        };
+        Err(Failure { outcome: Outcome::Refused, ..failure })
+    }
+}
+
+/// An opening that takes longer than this was probably throttled: it needs only one commit.
+const UNTHROTTLED: Duration = Duration::from_millis(100);
+/// The backoff as a multiple of the throttling. A fifth of a busy name's clients then wait at once.
+const BACKOFF_FACTOR: u32 = 4;
