@@ -11,7 +11,7 @@ use graven_test_support::{is_long, isolated, skipped};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// Enough for about one fault of each kind. `.ci/run` also runs a full minute.
+/// Enough for about one fault of each kind. `.ci/run` also runs half a minute with a new seed.
 const SMOKE_SECONDS: u64 = 12;
 const LONG_SECONDS: u64 = 30 * 60;
 /// Power cuts of one cluster, and of twenty.

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use graven::{Client, ClientConfig};
-use graven_test_support::{isolated, watch};
+use graven_test_support::{is_long, isolated, watch};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -34,6 +34,9 @@ pub(crate) const STEADY_LEADER: &str = "raft.election_ms=1000";
 
 /// Segments of 1 MiB, so that little data fills many. A node then takes 20 MB instead of 200.
 pub(crate) const SMALL_SEGMENTS: &str = "wal.segment_bytes=1M";
+
+/// Segments that few tests fill. Each start reads the spares, which is slow at the default size.
+const MEDIUM_SEGMENTS: &str = "wal.segment_bytes=8M";
 
 /// Exit status and output of a command.
 #[derive(Debug)]
@@ -235,14 +238,19 @@ impl Dev {
     /// unless `settings` has an election timeout.
     ///
     /// A plain `cargo test` must fit into a small temporary directory, so its nodes get
-    /// [`SMALL_SEGMENTS`]. With the feature `all-tests`, they keep the default size.
+    /// [`SMALL_SEGMENTS`]. With the feature `all-tests` they get [`MEDIUM_SEGMENTS`], and keep the
+    /// default size only in a long run.
     pub(crate) fn start(nodes: u16, settings: &[&str]) -> Dev {
         let mut settings = settings.to_vec();
         if nodes > 1 && !settings.iter().any(|setting| setting.starts_with("raft.election_ms")) {
             settings.push(STEADY_LEADER);
         }
-        if !cfg!(feature = "all-tests") && !settings.iter().any(|setting| setting.starts_with("wal.segment_bytes")) {
-            settings.push(SMALL_SEGMENTS);
+        if !settings.iter().any(|setting| setting.starts_with("wal.segment_bytes")) {
+            if !cfg!(feature = "all-tests") {
+                settings.push(SMALL_SEGMENTS);
+            } else if !is_long() {
+                settings.push(MEDIUM_SEGMENTS);
+            }
         }
 
         let temp = tempfile::tempdir().expect("a temporary directory");
