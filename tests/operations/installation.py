@@ -58,10 +58,10 @@ class Installation:
         self.acknowledged = ""
         self.token = ""
 
-    def create(self, nodes: int) -> None:
+    def create(self, nodes: int, settings: str = SETTINGS) -> None:
         self.names = [f"n{number + 1}" for number in range(nodes)]
         addresses = " ".join(f"--node {name}={self.new_host()}:5470" for name in self.names)
-        self.must(f"graven init --dir cluster {addresses} {SETTINGS} {self.authority_option()}")
+        self.must(f"graven init --dir cluster {addresses} {settings} {self.authority_option()}")
         self.sign("cluster/client")
         for name in self.names:
             self.ship(name)
@@ -166,6 +166,9 @@ class Installation:
 
         process.communicate()
         return subprocess.CompletedProcess(command, process.returncode, stderr=log.read_bytes()[begin:].decode())
+
+    def process(self, name: str) -> subprocess.Popen[bytes]:
+        return self._processes[name]
 
     def stop(self, *names: str, how: signal.Signals = signal.SIGTERM) -> None:
         for name in names:

@@ -17,6 +17,7 @@ import extreme_numbers
 import findings
 import minority
 import paused_disk
+import permissions
 import procedures
 import refused_writes
 import reserves
@@ -45,6 +46,9 @@ SHORT = (
     texts.endless_input,
     texts.batch_is_a_maximum,
     procedures.procedures,
+    permissions.stray_file_changes_no_error,
+    permissions.denied_files_are_no_damage,
+    permissions.key_of_a_group,
     refused_writes.shared_blocks,
     refused_writes.used_up_quota,
     standby.standby,
