@@ -15,7 +15,7 @@ use tracing_subscriber::prelude::*;
 
 use super::Global;
 use super::error::{CliResult, Failure};
-use crate::nodes::permissions::User;
+use crate::nodes::permissions::Denied;
 
 /// The client file that `graven dev` creates in the working directory.
 const DEV_CLIENT_FILE: &str = "graven-dev/client.toml";
@@ -252,7 +252,7 @@ pub(crate) fn node_config(file: &Path) -> CliResult<NodeConfig> {
     if file.is_dir() {
         return Err(Failure::config(format!("{} is a directory; name the node's graven.toml in it", file.display())));
     }
-    NodeConfig::load(file).map_err(|error| match User::ThisProcess.check_file(file) {
+    NodeConfig::load(file).map_err(|error| match Denied::of_file(file, &error) {
         Some(denied) => denied.failure(error),
         None => Failure::config(error),
     })

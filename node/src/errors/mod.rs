@@ -2,15 +2,16 @@
 
 pub(crate) mod log_place;
 
-use std::error::Error as _;
+use std::error::Error;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use graven_replica::Alarm;
 use graven_replica::disk::jobs::DiskError;
 use graven_replica::disk::restore::RestoreError;
 use graven_snapshot::CheckpointError;
-use graven_wal::{AppendError, OpenError};
+use graven_wal::{AppendError, OpenError, SegmentId};
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
@@ -120,6 +121,14 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// The error for a call on the data directory `dir` that the kernel has denied; `None` if
+    /// `error` has another cause. A denial says nothing about the state of the log.
+    pub(crate) fn maybe_denied(dir: &Path, operation: &'static str, error: &(dyn Error + 'static)) -> Option<Self> {
+        let cause = io::Error::from_raw_os_error(denial_in(error)?.raw_os_error()?);
+        let source = OpenError::Io { operation, segment: SegmentId(0), at: 0, cause };
+        Some(StartError::Log { dir: dir.to_owned(), source })
+    }
+
     /// The operating system's error, if startup failed because an address could not be bound.
     pub fn bind_error(&self) -> Option<&io::Error> {
         match self {
@@ -168,6 +177,19 @@ pub enum Fatal {
 }
 
 impl Fatal {
+    /// The operating system's error, if a disk call has failed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn disk_error(&self) -> Option<&io::Error> {
+        let Fatal::Log(error) = self else { return None };
+        match error {
+            DiskError::Log(AppendError::Closed { cause, .. }) => Some(cause),
+            DiskError::Log(_) => None,
+            DiskError::Checkpoint(error) => error.source()?.downcast_ref(),
+            DiskError::Marker(error) => error.source()?.downcast_ref(),
+        }
+    }
+
     /// The error for a panic on the current thread. It reuses the variant `Machine`, because a new
     /// variant would break programs that match this enum exhaustively.
     pub(crate) fn panicked() -> Fatal {
@@ -183,9 +205,7 @@ impl std::fmt::Display for Fatal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Name the likely cause of `ENOENT`. The error itself names only the file that the node
         // happened to access first after the deletion.
-        if let Fatal::Log(error) = self
-            && io_cause(error).is_some_and(|cause| cause.kind() == io::ErrorKind::NotFound)
-        {
+        if self.disk_error().is_some_and(|cause| cause.kind() == io::ErrorKind::NotFound) {
             f.write_str("the data directory or a file in it was deleted or moved: ")?;
         }
 
@@ -204,25 +224,22 @@ impl std::fmt::Display for Fatal {
     }
 }
 
-impl std::error::Error for Fatal {}
+impl Error for Fatal {}
 
-/// The operating system's error behind `error`, if there is one.
-fn io_cause(error: &DiskError) -> Option<&io::Error> {
-    match error {
-        DiskError::Log(AppendError::Closed { cause, .. }) => Some(cause),
-        DiskError::Log(_) => None,
-        DiskError::Checkpoint(error) => error.source()?.downcast_ref(),
-        DiskError::Marker(error) => error.source()?.downcast_ref(),
-    }
+/// The kernel's `EACCES` or `EPERM`, if that is `error` or one of its sources.
+pub fn denial_in<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a io::Error> {
+    let cause = std::iter::successors(Some(error), |&error| error.source()).find_map(|error| {
+        let shared = error.downcast_ref::<Arc<io::Error>>().map(Arc::as_ref);
+        shared.or_else(|| error.downcast_ref::<io::Error>())
+    })?;
+    (cause.kind() == io::ErrorKind::PermissionDenied && cause.raw_os_error().is_some()).then_some(cause)
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::{Error, ErrorKind};
-    use std::sync::Arc;
 
     use graven_snapshot::CheckpointError;
-    use graven_wal::SegmentId;
     use graven_wal::repair::MarkerError;
 
     use super::*;

@@ -61,7 +61,10 @@ pub(crate) fn read(config: &NodeConfig) -> Result<Option<ColdCopy>, StartError> 
         Ok(Some(copy)) => return Ok(Some(copy)),
         Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(None),
         Ok(None) => "it is damaged".to_owned(),
-        Err(cause) => cause.to_string(),
+        Err(cause) => match StartError::maybe_denied(&config.data_dir, "read the file `cold-copy` in", &cause) {
+            Some(denied) => return Err(denied),
+            None => cause.to_string(),
+        },
     };
 
     let next = "delete it, and if the cluster has not run since the copy, repeat `graven recover --cold-copy`";

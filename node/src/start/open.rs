@@ -102,7 +102,10 @@ fn read_marker<D: Disk>(disk: &D, config: &NodeConfig) -> Result<Option<LostEnd>
             );
             Ok(Some(LostEnd { index: Index(marker.highest_index), term: marker.highest_term }))
         }
-        Err(cause) => doubt(format!("the file that describes the damage cannot be read: {cause}")),
+        Err(cause) => match StartError::maybe_denied(&config.data_dir, "look for the file `recovering` in", &cause) {
+            Some(denied) => Err(denied),
+            None => doubt(format!("the file that describes the damage cannot be read: {cause}")),
+        },
     }
 }
 

@@ -11,6 +11,7 @@
 //!
 //! A damaged checkpoint at the start of a trimmed log is also replaced by a peer's copy.
 
+use std::error::Error;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +68,7 @@ pub(crate) async fn run_requested_repair(config: &NodeConfig, announce: &mut imp
     // Remove the request for a log repair even if damage remains. The scrubber will find that
     // damage again and make a new request.
     blocking(|| repair::withdraw_request(&disk))
-        .map_err(|cause| mending(config, format_args!("the request to repair it cannot be removed: {cause}")))
+        .map_err(|cause| mending(config, &cause, format_args!("the request to repair it cannot be removed: {cause}")))
 }
 
 /// When to give up a repair.
@@ -201,9 +202,10 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         // checkpoint beyond the log's end, and the node would refuse to start.
         let disk = RealDisk::open(&self.config.data_dir);
         blocking(|| graven_snapshot::move_above(&disk, kept, CUT_CHECKPOINTS))
-            .map_err(|cause| mending(self.config, cause))?;
+            .map_err(|cause| mending(self.config, &cause, &cause))?;
 
-        blocking(|| forget_newest_segment(&self.config.data_dir)).map_err(|cause| mending(self.config, cause))?;
+        blocking(|| forget_newest_segment(&self.config.data_dir))
+            .map_err(|cause| mending(self.config, &cause, &cause))?;
 
         // Truncates the damaged tail, which may have held acknowledged entries. `cut_tail`
         // leaves a marker file that keeps this node from voting until the node has those
@@ -328,7 +330,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
                 {
                     Ok(found) if blocking(|| wanted.matches(&found)) => {
                         blocking(|| graven_snapshot::save(&disk, &found))
-                            .map_err(|cause| mending(self.config, cause))?;
+                            .map_err(|cause| mending(self.config, &cause, &cause))?;
                         let index = found.base.index;
                         info!("replaced this node's checkpoint by the one of node {} at entry {index}", peer.name);
                         return Ok(());
@@ -393,15 +395,17 @@ impl<F: FnMut()> StartupRepair<'_, F> {
     }
 
     fn failed(&self, cause: &RepairError) -> StartError {
-        match std::error::Error::source(cause) {
-            Some(source) => mending(self.config, format_args!("{cause}: {source}")),
-            None => mending(self.config, cause),
+        match cause.source() {
+            Some(source) => mending(self.config, cause, format_args!("{cause}: {source}")),
+            None => mending(self.config, cause, cause),
         }
     }
 }
 
-fn mending(config: &NodeConfig, cause: impl std::fmt::Display) -> StartError {
-    StartError::Mending { dir: config.data_dir.clone(), cause: cause.to_string() }
+/// The error for a step of the repair that has failed with `cause`. `text` describes the failure.
+fn mending(config: &NodeConfig, cause: &(dyn Error + 'static), text: impl std::fmt::Display) -> StartError {
+    StartError::maybe_denied(&config.data_dir, "repair the log in", cause)
+        .unwrap_or_else(|| StartError::Mending { dir: config.data_dir.clone(), cause: text.to_string() })
 }
 
 /// Adapts one damaged range of the log under repair to the code that fetches missing entries from

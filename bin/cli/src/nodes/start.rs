@@ -18,7 +18,7 @@ use tracing_subscriber::prelude::*;
 
 use super::credentials;
 use super::node_log::{self, NodeLog};
-use super::permissions::User;
+use super::permissions::Denied;
 use crate::Global;
 use crate::context::{in_use, node_config, quoted};
 use crate::error::{CliResult, ErrorCode, Failure, line_of};
@@ -84,17 +84,8 @@ impl Start {
 }
 
 fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) -> Failure {
-    if may_be_denied_permission(error)
-        && let Some(denied) = User::ThisProcess.check_node(config)
-    {
-        return match error {
-            // Omit the cause: `InDoubt` reports a damaged log even if its marker file is only
-            // inaccessible.
-            DaemonError::Start(StartError::InDoubt { .. }) => {
-                Failure::config(format!("{}; {}", denied.what, denied.advice))
-            }
-            _ => denied.failure(error),
-        };
+    if let Some(denied) = denial(error, config) {
+        return denied.failure(error);
     }
 
     let data_dir = &config.data_dir;
@@ -144,21 +135,15 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
     }
 }
 
-/// Whether the error concerns the node's files, and is not about their content for certain.
-fn may_be_denied_permission(error: &DaemonError) -> bool {
+/// The denied call on one of the node's files that has caused `error`, if any.
+fn denial(error: &DaemonError, config: &NodeConfig) -> Option<Denied> {
     match error {
-        DaemonError::Start(StartError::Log { source: OpenError::Locked { .. }, .. }) => false,
-        DaemonError::Start(error) => matches!(
-            error,
-            StartError::Tls(_)
-                | StartError::Log { .. }
-                | StartError::Read { .. }
-                | StartError::Restore { .. }
-                | StartError::Mending { .. }
-                | StartError::InDoubt { .. }
-        ),
-        DaemonError::Fatal(error) => matches!(error, Fatal::Log(_)),
-        _ => false,
+        DaemonError::Start(StartError::Tls(cause)) => Denied::of_tls(cause),
+        DaemonError::Start(cause @ (StartError::Log { .. } | StartError::Restore { .. })) => {
+            Denied::of_data(&config.data_dir, cause)
+        }
+        DaemonError::Fatal(fatal) => Denied::of_data(&config.data_dir, fatal.disk_error()?),
+        _ => None,
     }
 }
 

@@ -9,7 +9,7 @@ use graven_node::config::NodeConfig;
 use graven_node::init::recover::{RecoverError, RecoveredCluster, Survivor};
 use graven_node::init::survivor::Tokens;
 use graven_node::init::survivor_archive::archive_lacks;
-use graven_node::init::{cold_copy, recover};
+use graven_node::init::{InitError, cold_copy, recover};
 use graven_wal::{OpenError, RealDisk, change_identity};
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ use crate::Global;
 use crate::context::{in_use, node_config, quoted};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::nodes::init;
-use crate::nodes::permissions::User;
+use crate::nodes::permissions::Denied;
 use crate::out::{self, note};
 use crate::security::certs::requests;
 
@@ -214,7 +214,13 @@ fn plan_json(survivor: &Survivor, lacks: Option<u64>) -> Value {
 }
 
 fn failure(error: &RecoverError, config: &NodeConfig) -> Failure {
-    if let Some(denied) = User::ThisProcess.check_node(config) {
+    let denied = match error {
+        RecoverError::Files(InitError::Io { path, .. }) if !path.starts_with(&config.data_dir) => {
+            Denied::of_file(path, error)
+        }
+        _ => Denied::of_data(&config.data_dir, error),
+    };
+    if let Some(denied) = denied {
         return denied.failure(error);
     }
 

@@ -32,7 +32,7 @@ use crate::cluster::status::cluster_status;
 use crate::context::{block_on, client_config, node_config, quoted};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::nodes::credentials;
-use crate::nodes::permissions::User;
+use crate::nodes::permissions::Denied;
 use crate::recovery::recover::interrupted_recovery;
 use crate::recovery::wal::damage::{CheckError, Flaw, check};
 
@@ -149,7 +149,8 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
     let config = node_config(file)?;
     let log = log_of(&config);
     let pid = fs::read_to_string(config.pid_file()).ok().and_then(|text| text.trim().parse().ok());
-    let open_files = pid.filter(|_| log == LogCondition::Running).and_then(health::open_files);
+    let pid = pid.filter(|_| log == LogCondition::Running);
+    let open_files = pid.and_then(health::open_files);
     let syncs = measure_syncs(&config.data_dir);
 
     // `barred` checks whether an earlier run has forbidden this node to start again. That check
@@ -172,7 +173,10 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
         },
         certificate: certificate_of(&config),
         barred: if is_readable { barred(&config) } else { None },
-        denied_to_owner: User::owner_for_root(&config).and_then(|owner| owner.check_node(&config)),
+        #[cfg(target_os = "linux")]
+        denied_to_owner: super::owner::denied_to_owner(&config, pid),
+        #[cfg(not(target_os = "linux"))]
+        denied_to_owner: None,
         log,
         open_files,
     };
@@ -194,7 +198,7 @@ fn certificate_of(config: &NodeConfig) -> CertificateState {
         // A separate check of the expiry date reports an expired certificate.
         Err(TlsError::Expired { .. }) => CertificateState::Usable,
         Err(cause) => {
-            let denied = User::ThisProcess.check_node(config).map(|denied| denied.advice);
+            let denied = Denied::of_tls(&cause).map(|denied| denied.advice);
             let remedy = denied.or_else(|| credentials::for_unusable(config, &cause));
             let remedy = remedy.unwrap_or_else(|| credentials::reissue(config));
             CertificateState::Unusable { what: cause.to_string(), remedy }
@@ -208,17 +212,7 @@ fn log_of(config: &NodeConfig) -> LogCondition {
         return LogCondition::InterruptedRecovery { remedy };
     }
 
-    let checked = check(dir, || RealDisk::open(dir));
-    let is_running = matches!(checked, Err(CheckError::Log(OpenError::Locked { .. })));
-    let is_whole = checked.as_ref().is_ok_and(|checked| checked.flaws.is_empty());
-    if !is_running
-        && !is_whole
-        && let Some(denied) = User::ThisProcess.check_readable(dir)
-    {
-        return LogCondition::Denied(denied);
-    }
-
-    let checked = match checked {
+    let checked = match check(dir, || RealDisk::open(dir)) {
         Ok(checked) => checked,
         Err(CheckError::Log(OpenError::Locked { .. })) => return LogCondition::Running,
         Err(CheckError::Log(
@@ -227,7 +221,7 @@ fn log_of(config: &NodeConfig) -> LogCondition {
         )) => return LogCondition::NotOurs(error.to_string()),
         Err(error) if error.is_newer() => return LogCondition::Newer(error.to_string()),
         Err(error) => {
-            if let Some(denied) = User::ThisProcess.check_data(dir) {
+            if let Some(denied) = Denied::of_data(dir, &error) {
                 return LogCondition::Denied(denied);
             }
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
@@ -253,6 +247,8 @@ fn log_of(config: &NodeConfig) -> LogCondition {
 fn barred(config: &NodeConfig) -> Option<StartBlocker> {
     match check_may_start(config).err()? {
         StartError::Diverged { why, .. } => Some(StartBlocker::Diverged(why)),
+        // The marker file was denied, so nothing is known about it.
+        StartError::Log { .. } => None,
         cause => Some(StartBlocker::InDoubt(cause.to_string())),
     }
 }

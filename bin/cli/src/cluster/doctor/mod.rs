@@ -18,6 +18,8 @@ use crate::{Global, out};
 mod facts;
 mod gather;
 mod judge;
+#[cfg(target_os = "linux")]
+mod owner;
 
 /// Find problems of a cluster or a node, and say what to do about each
 #[derive(Debug, Args)]

@@ -2,10 +2,11 @@
 //! doctor`. Covers every file that a node reads at startup.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 
 use graven_frame::Kind;
-use graven_node::internals::{NEWEST_SEGMENT_FILE, find_lost_segment};
+use graven_node::internals::{NEWEST_SEGMENT_FILE, denial_in, find_lost_segment};
 use graven_replica::LogOffset;
 use graven_replica::disk::proven_release::{LogExtent, proven_release};
 use graven_replica::disk::restore::origin;
@@ -42,6 +43,13 @@ pub(crate) enum CheckError {
     Checkpoint(#[from] CheckpointError),
     #[error(transparent)]
     Snapshot(#[from] BodyError),
+    /// The kernel has denied access to a file that would otherwise look damaged or missing.
+    #[error("cannot open {file}")]
+    Denied {
+        file: String,
+        #[source]
+        cause: io::Error,
+    },
 }
 
 impl CheckError {
@@ -52,7 +60,7 @@ impl CheckError {
             CheckError::Checkpoint(cause) => {
                 matches!(cause, CheckpointError::Flawed { flaw: CheckpointFlaw::Newer { .. }, .. })
             }
-            CheckError::Snapshot(_) => false,
+            CheckError::Snapshot(_) | CheckError::Denied { .. } => false,
         }
     }
 }
@@ -157,7 +165,7 @@ impl Flaw {
             | Flaw::MissingArchive { file } => Some(file),
             Flaw::Released { .. } => Some("released"),
             Flaw::LostSegment(_) => Some(NEWEST_SEGMENT_FILE),
-            Flaw::Marker => Some("recovering"),
+            Flaw::Marker => Some(MARKER_FILE),
         }
     }
 
@@ -316,11 +324,12 @@ impl Checked {
         if blocks > 0 {
             self.flaws.push(Flaw::Released { blocks });
         }
+        check_access(disk, MARKER_FILE)?;
         if matches!(Marker::read(disk), Err(MarkerError::Damaged)) {
             self.flaws.push(Flaw::Marker);
         }
 
-        self.check_archive(disk, is_whole);
+        self.check_archive(disk, is_whole)?;
         if is_whole && let Some(log) = &self.log {
             self.flaws.extend(missing_snapshots(disk, log).into_iter().flatten());
         }
@@ -362,8 +371,12 @@ impl Checked {
         Ok(())
     }
 
-    fn check_archive<D: Disk>(&mut self, disk: &D, is_whole: bool) {
+    fn check_archive<D: Disk>(&mut self, disk: &D, is_whole: bool) -> Result<(), CheckError> {
         let names = disk.list().unwrap_or_default();
+        for name in names.iter().filter(|name| FileId::of_name(name).or(FileId::of_index_name(name)).is_some()) {
+            check_access(disk, name)?;
+        }
+
         let mut stored: BTreeSet<FileId> = names.iter().filter_map(|name| FileId::of_name(name)).collect();
         let damaged = stored.iter().filter(|id| !is_intact(disk, **id));
         self.flaws.extend(damaged.map(|id| Flaw::Archive { file: id.name() }));
@@ -379,6 +392,7 @@ impl Checked {
             let missing = missing_archive(disk, log, &stored).into_iter().flatten();
             self.flaws.extend(missing.map(|id| Flaw::MissingArchive { file: id.name() }));
         }
+        Ok(())
     }
 
     /// Verifies every byte of the snapshots, except for incomplete and quarantined snapshot files.
@@ -404,6 +418,16 @@ impl Checked {
             }
         }
         Ok(())
+    }
+}
+
+/// The file that records that the log has lost its end.
+const MARKER_FILE: &str = "recovering";
+
+fn check_access<D: Disk>(disk: &D, file: &str) -> Result<(), CheckError> {
+    match disk.open(file, None) {
+        Err(cause) if denial_in(&cause).is_some() => Err(CheckError::Denied { file: file.to_owned(), cause }),
+        _ => Ok(()),
     }
 }
 

@@ -4,6 +4,7 @@
 //! [`ReadOnlyDisk`], which refuses every write and shows a progress bar. `inspect --entries` also
 //! reads the list of entries directly from the disk, without a progress bar.
 
+use std::error::Error;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,7 +23,7 @@ use self::read_only::ReadOnlyDisk;
 use crate::Global;
 use crate::context::in_use;
 use crate::error::{CliResult, ErrorCode, Failure};
-use crate::nodes::permissions::User;
+use crate::nodes::permissions::Denied;
 use crate::out::{self, Out, human_size};
 
 pub(crate) mod damage;
@@ -83,14 +84,7 @@ impl Wal {
             Action::Inspect { data: DataDir { dir }, entries } => inspect(dir, *entries, global),
             Action::Verify { data: DataDir { dir } } => verify(dir, global),
             Action::Repair { data: DataDir { dir }, dry_run: _, accept_data_loss } => {
-                repair(dir, *accept_data_loss, global).map_err(|failure| {
-                    match (failure, User::ThisProcess.check_data(dir)) {
-                        (Failure::Error(error), Some(denied)) if error.code != ErrorCode::Damaged => {
-                            denied.failure(error.message)
-                        }
-                        (failure, _) => failure,
-                    }
-                })
+                repair(dir, *accept_data_loss, global)
             }
         }
     }
@@ -110,13 +104,7 @@ fn inspect(dir: &Path, entries: bool, global: &Global) -> CliResult {
 
 fn verify(dir: &Path, global: &Global) -> CliResult {
     let checked = check(dir, || ReadOnlyDisk::open(dir, global));
-    if !checked.as_ref().is_ok_and(|checked| checked.flaws.is_empty())
-        && let Some(denied) = User::ThisProcess.check_readable(dir)
-    {
-        return Err(denied.failure("the files cannot be verified"));
-    }
-
-    let checked = checked.map_err(|error| unread(&error, dir))?;
+    let checked = checked.map_err(|error| denied(&error, dir).unwrap_or_else(|| unread(&error, dir)))?;
     if let Some(found) = &checked.log {
         show(found, global)?;
     }
@@ -141,6 +129,11 @@ fn verify(dir: &Path, global: &Global) -> CliResult {
         out::print(&format!("verified: {entries} entries{snapshots} are undamaged\n"))?;
     }
     Ok(())
+}
+
+/// The error for a call that the kernel has denied; `None` if `error` has another cause.
+fn denied(error: &(dyn Error + 'static), dir: &Path) -> Option<Failure> {
+    Some(Denied::of_data(dir, error)?.failure(error))
 }
 
 fn unread(error: &CheckError, dir: &Path) -> Failure {
@@ -236,19 +229,22 @@ fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
     } else {
         salvage(&ReadOnlyDisk::open(dir, global), Consent::DryRun)
     };
-    let plan = plan.map_err(|error| failure(&error, dir))?;
+    let plan = plan.map_err(|error| denied(&error, dir).unwrap_or_else(|| failure(&error, dir)))?;
 
     if accept_data_loss && let Some((_, last)) = plan.keeps {
         // Move aside the checkpoints that cover truncated entries, because the node would trust
         // those checkpoints at its next start. If this process crashes before the move, running the
         // repair again moves them.
         let aside = plan.quarantine.clone().unwrap_or_else(|| CUT_CHECKPOINTS.to_owned());
-        graven_snapshot::move_above(&RealDisk::open(dir), last, &aside)
-            .map_err(|error| Failure::internal(format!("{}: {error}", dir.display())))?;
+        graven_snapshot::move_above(&RealDisk::open(dir), last, &aside).map_err(|error| {
+            denied(&error, dir).unwrap_or_else(|| Failure::internal(format!("{}: {error}", dir.display())))
+        })?;
     }
 
     if accept_data_loss {
-        forget_newest_segment(dir).map_err(|error| Failure::io(format_args!("change {}", dir.display()), &error))?;
+        forget_newest_segment(dir).map_err(|error| {
+            denied(&error, dir).unwrap_or_else(|| Failure::io(format_args!("change {}", dir.display()), &error))
+        })?;
     }
 
     out::print_result(global, &plan_json(&plan), || plan_text(&plan, dir))?;
