@@ -12,6 +12,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "model"))
 
+import copies
 import crowds
 import extreme_numbers
 import findings
@@ -46,6 +47,7 @@ SHORT = (
     texts.endless_input,
     texts.batch_is_a_maximum,
     procedures.procedures,
+    copies.copied_directories,
     permissions.stray_file_changes_no_error,
     permissions.denied_files_are_no_damage,
     permissions.key_of_a_group,
