@@ -13,6 +13,8 @@ pub mod fuzzing;
 pub mod housekeeping;
 pub mod inspect;
 mod journal;
+#[doc(hidden)]
+pub mod leftovers;
 mod limits;
 mod open;
 mod reader;

@@ -15,6 +15,7 @@ mod cluster;
 mod dev;
 mod http_port;
 mod kafka;
+mod leftovers;
 mod library;
 mod member;
 mod operations_page;

@@ -7,6 +7,7 @@ pub(crate) mod dir_entries;
 pub(crate) mod file_checks;
 #[doc(hidden)]
 pub mod health;
+pub(crate) mod leftovers;
 pub(crate) mod machine_files;
 pub(crate) mod newest_segment;
 pub(crate) mod replace_file;

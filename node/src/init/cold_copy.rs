@@ -11,12 +11,13 @@ use std::io::ErrorKind;
 
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::histories::{ColdCopy, HISTORIES_LEVEL};
-use graven_wal::{Options, RealDisk, Wal};
+use graven_wal::{Options, RealDisk};
 
 use super::InitError;
 use super::recover::RecoverError;
 use super::survivor::{Tokens, state_of};
 use crate::config::NodeConfig;
+use crate::disk::leftovers::open_without_leftovers;
 use crate::disk::replace_file::replace_file;
 use crate::errors::StartError;
 
@@ -32,7 +33,7 @@ const VOID_TOKENS: &str = "void-tokens";
 pub fn mark(config: &NodeConfig, tokens: Tokens) -> Result<Vec<String>, RecoverError> {
     let options = Options { segment_bytes: config.wal.segment_bytes, ..Options::default() };
     // Opening the log locks it, so the node cannot start until this function is done.
-    let (wal, recovered) = Wal::open(RealDisk::open(&config.data_dir), options)?;
+    let (wal, recovered) = open_without_leftovers(RealDisk::open(&config.data_dir), options)?;
     let state = state_of(&wal, &recovered)?;
 
     let in_force = state.members().ok_or(RecoverError::NoMembers)?.feature_level;

@@ -39,6 +39,7 @@ use super::{
     write_file, write_node_certificates,
 };
 use crate::config::{NodeConfig, split_address};
+use crate::disk::leftovers::find_leftovers;
 
 /// A summary of the surviving node's log, which shows the operator what a recovery would keep.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -165,7 +166,7 @@ pub fn survey(config: &NodeConfig) -> Result<Survivor, RecoverError> {
         return Ok(interrupted);
     }
 
-    let found = inspect::verify(&disk)?;
+    let found = inspect::verify(&find_leftovers(&disk)?.hide(disk.clone()))?;
     if let Some(damage) = found.damage.first() {
         return Err(RecoverError::Damaged(damage.clone()));
     }

@@ -19,6 +19,7 @@ use graven_wal::{Disk, HardState, Identity, LogBase, Options, Recovered, Wal, ch
 use super::next_entry;
 use super::recover::RecoverError;
 use super::survivor_archive::{SurvivorArchive, examine};
+use crate::disk::leftovers::open_without_leftovers;
 
 /// A surviving node's log while it is converted to a new cluster. The node cannot start with this
 /// log until [`SurvivorLog::settle`] completes the conversion.
@@ -133,7 +134,7 @@ pub(super) fn state_of<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<R
 /// # Errors
 /// [`RecoverError`]: there is nothing to recover, or the log cannot be opened.
 pub fn new_identity<D: Disk>(disk: &D, options: &Options, cluster: u128) -> Result<Identity, RecoverError> {
-    let (wal, recovered) = Wal::open(disk.clone(), options.clone())?;
+    let (wal, recovered) = open_without_leftovers(disk.clone(), options.clone())?;
     let members = members_of(&wal, &recovered)?;
     wal.close()?;
 

@@ -12,6 +12,7 @@ use graven_wal::{Disk, Options, Recovered, Wal};
 
 use super::recover::RecoverError;
 use super::survivor::state_of;
+use crate::disk::leftovers::open_without_leftovers;
 
 /// Whether the surviving node has all archive files.
 pub(super) enum SurvivorArchive {
@@ -37,7 +38,7 @@ pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>
         return Ok(None);
     }
 
-    let (wal, recovered) = Wal::open(disk.clone(), options.clone())?;
+    let (wal, recovered) = open_without_leftovers(disk.clone(), options.clone())?;
     let found = examine(&wal, &recovered)?;
     wal.close()?;
     Ok(if let SurvivorArchive::LacksBefore(offset) = found { Some(offset.0) } else { None })

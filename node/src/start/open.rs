@@ -14,6 +14,7 @@ use graven_wal::{Disk, LogReader, ReadError, RealDisk, SyncMethod, Wal, owner};
 use tracing::{info, warn};
 
 use crate::config::{NodeConfig, SyncMode};
+use crate::disk::leftovers::open_without_leftovers;
 use crate::disk::machine_files;
 use crate::disk::newest_segment::find_lost_segment;
 use crate::errors::StartError;
@@ -58,8 +59,8 @@ pub(crate) fn open_log(
     let dir = config.data_dir.clone();
     let disk = RealDisk::open(&config.data_dir);
     read_marker(&disk, config)?;
-    let (wal, recovered) =
-        Wal::open(disk, log_options(config, tls)).map_err(|source| StartError::Log { dir: dir.clone(), source })?;
+    let (wal, recovered) = open_without_leftovers(disk, log_options(config, tls))
+        .map_err(|source| StartError::Log { dir: dir.clone(), source })?;
 
     if let Some(lost) = find_lost_segment(&dir, &recovered.identity, recovered.last_index) {
         let alone = "a node without peers accepts the loss with `graven wal repair --accept-data-loss`";

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use graven_frame::Kind;
-use graven_node::internals::{NEWEST_SEGMENT_FILE, denial_in, find_lost_segment};
+use graven_node::internals::{NEWEST_SEGMENT_FILE, denial_in, find_leftovers, find_lost_segment};
 use graven_replica::LogOffset;
 use graven_replica::disk::proven_release::{LogExtent, proven_release};
 use graven_replica::disk::restore::origin;
@@ -17,6 +17,7 @@ use graven_replica::workers::archive::remote::has_intact_index;
 use graven_snapshot::body::{self, BodyError, BodyFlaw, Info};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw as CheckpointFlaw};
 use graven_wal::inspect::{self, EntryInfo, Inspection};
+use graven_wal::leftovers::Leftovers;
 use graven_wal::repair::{Hole, Marker, MarkerError, find_holes};
 use graven_wal::{Disk, LogBase, OpenError, RealDisk, SegmentId};
 
@@ -25,6 +26,8 @@ use graven_wal::{Disk, LogBase, OpenError, RealDisk, SegmentId};
 pub(crate) struct Checked {
     /// The structure of the log. `None` if damage prevented reading the log to its end.
     pub(crate) log: Option<Inspection>,
+    /// Released segments that a copy has kept. They were not checked.
+    pub(crate) leftovers: Leftovers,
     /// Number of undamaged snapshots.
     pub(crate) snapshots: usize,
     /// All damage that was found: first in the log, then in the other files.
@@ -224,6 +227,9 @@ pub(super) fn is_journal(disk: &impl Disk) -> bool {
 /// # Errors
 /// [`CheckError`]. If damage was found before the error, the damage is returned instead.
 pub(crate) fn check<D: Disk>(dir: &Path, open: impl Fn() -> D) -> Result<Checked, CheckError> {
+    let leftovers = find_leftovers(&RealDisk::open(dir))?;
+    let open = || leftovers.hide(open());
+
     let disk = open();
     let origin = origin(&disk);
     let (log, cause) = match inspect::verify(&disk) {
@@ -235,7 +241,7 @@ pub(crate) fn check<D: Disk>(dir: &Path, open: impl Fn() -> D) -> Result<Checked
         Err(cause) => return Err(cause.into()),
     };
     if is_journal(&disk) {
-        return Ok(Checked { log, snapshots: 0, flaws: Vec::from_iter(cause.map(Flaw::Log)) });
+        return Ok(Checked { log, leftovers, snapshots: 0, flaws: Vec::from_iter(cause.map(Flaw::Log)) });
     }
 
     let begins = log.as_ref().map(|log| log.base.index);
@@ -243,7 +249,7 @@ pub(crate) fn check<D: Disk>(dir: &Path, open: impl Fn() -> D) -> Result<Checked
     let due = due.map(|due| log.as_ref().and_then(|log| trimmed_up_to(&disk, log, due)).unwrap_or(due));
     let cause = cause.or_else(|| lost_beginning(log.as_ref()?, due?));
 
-    let mut checked = Checked { log, snapshots: 0, flaws: Vec::new() };
+    let mut checked = Checked { log, leftovers, snapshots: 0, flaws: Vec::new() };
     let files_checked = checked.check_files(&disk, begins.into_iter().chain(due).min().unwrap_or(0), cause.is_none());
     drop(disk);
 

@@ -10,12 +10,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use graven_node::internals::forget_newest_segment;
+use graven_node::internals::{find_leftovers, forget_newest_segment};
 use graven_replica::disk::restore::CUT_CHECKPOINTS;
 use graven_wal::inspect::{self, EntryInfo, Inspection, SegmentInfo, SegmentState};
+use graven_wal::leftovers::Leftovers;
 use graven_wal::repair::Hole;
 use graven_wal::salvage::{Consent, SalvagePlan, salvage};
-use graven_wal::{Damage, OpenError, RealDisk};
+use graven_wal::{Damage, Disk, OpenError, RealDisk};
 use serde_json::{Value, json};
 
 use self::damage::{CheckError, Flaw, check, next_step};
@@ -24,7 +25,7 @@ use crate::Global;
 use crate::context::in_use;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::nodes::permissions::Denied;
-use crate::out::{self, Out, human_size};
+use crate::out::{self, Out, human_size, note};
 
 pub(crate) mod damage;
 mod read_only;
@@ -91,10 +92,13 @@ impl Wal {
 }
 
 fn inspect(dir: &Path, entries: bool, global: &Global) -> CliResult {
-    let found = scan(&ReadOnlyDisk::open(dir, global)).map_err(|error| failure(&error, dir))?;
+    let leftovers = find_leftovers(&RealDisk::open(dir)).map_err(|error| failure(&error, dir))?;
+    note_leftovers(leftovers, global);
+
+    let found = scan(&leftovers.hide(ReadOnlyDisk::open(dir, global))).map_err(|error| failure(&error, dir))?;
     show(&found, global)?;
     if entries {
-        list(dir, global)?;
+        list(dir, leftovers, global)?;
     }
     match found.damage.first() {
         Some(damage) => Err(damaged(damage, found.damage.len(), dir)),
@@ -105,6 +109,7 @@ fn inspect(dir: &Path, entries: bool, global: &Global) -> CliResult {
 fn verify(dir: &Path, global: &Global) -> CliResult {
     let checked = check(dir, || ReadOnlyDisk::open(dir, global));
     let checked = checked.map_err(|error| denied(&error, dir).unwrap_or_else(|| unread(&error, dir)))?;
+    note_leftovers(checked.leftovers, global);
     if let Some(found) = &checked.log {
         show(found, global)?;
     }
@@ -129,6 +134,13 @@ fn verify(dir: &Path, global: &Global) -> CliResult {
         out::print(&format!("verified: {entries} entries{snapshots} are undamaged\n"))?;
     }
     Ok(())
+}
+
+fn note_leftovers(leftovers: Leftovers, global: &Global) {
+    if let Some(first) = leftovers.first_kept() {
+        let what = format!("the segments before {first} were released, and a copy of the directory has kept them");
+        note(global, format_args!("{what}; they are ignored here, and the next start deletes them"));
+    }
 }
 
 /// The error for a call that the kernel has denied; `None` if `error` has another cause.
@@ -224,11 +236,14 @@ fn hole_json(hole: &Hole) -> Value {
 }
 
 fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
-    let plan = if accept_data_loss {
-        salvage(&RealDisk::open(dir), Consent::AcceptDataLoss)
-    } else {
-        salvage(&ReadOnlyDisk::open(dir, global), Consent::DryRun)
-    };
+    let plan = find_leftovers(&RealDisk::open(dir)).and_then(|leftovers| {
+        note_leftovers(leftovers, global);
+        if accept_data_loss {
+            salvage(&leftovers.hide(RealDisk::open(dir)), Consent::AcceptDataLoss)
+        } else {
+            salvage(&leftovers.hide(ReadOnlyDisk::open(dir, global)), Consent::DryRun)
+        }
+    });
     let plan = plan.map_err(|error| denied(&error, dir).unwrap_or_else(|| failure(&error, dir)))?;
 
     if accept_data_loss && let Some((_, last)) = plan.keeps {
@@ -314,7 +329,7 @@ fn vote(vote: Option<u64>) -> String {
 
 /// Scans a log that a running node may be changing. The node may add an entry or delete a segment
 /// during a scan, so damage is reported only if a repeated scan finds it too.
-fn scan(disk: &ReadOnlyDisk) -> Result<Inspection, OpenError> {
+fn scan(disk: &impl Disk) -> Result<Inspection, OpenError> {
     let mut before: Vec<Damage> = Vec::new();
     let mut gone = None;
     let mut scans = 1;
@@ -358,8 +373,8 @@ fn show(found: &Inspection, global: &Global) -> CliResult {
     out::print_result(global, &as_json(found), || as_text(found))
 }
 
-fn list(dir: &Path, global: &Global) -> CliResult {
-    let entries = inspect::entries(&RealDisk::open(dir)).map_err(|error| failure(&error, dir))?;
+fn list(dir: &Path, leftovers: Leftovers, global: &Global) -> CliResult {
+    let entries = inspect::entries(&leftovers.hide(RealDisk::open(dir))).map_err(|error| failure(&error, dir))?;
     let mut out = Out::stdout()?;
     for entry in entries {
         let line = match (entry, global.json) {

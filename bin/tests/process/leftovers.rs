@@ -1,0 +1,133 @@
+//! When a node takes old segments for leftovers of a copy, on a simulated disk.
+//! `tests/operations/copies.py` copies real nodes.
+
+use graven_frame::Chain;
+use graven_node::internals::open_without_leftovers;
+use graven_snapshot::Checkpoint;
+use graven_wal::sim::SimDisk;
+use graven_wal::{Disk, DiskFile, HardState, Identity, LogBase, Options, Wal, WriteMode};
+
+const CLUSTER: u128 = 7;
+const VOTE: HardState = HardState { term: 3, vote: Some(2) };
+
+fn options() -> Options {
+    Options { segment_bytes: 64 << 10, ..Options::default() }
+}
+
+/// A directory after the second pass of a copy that deletes nothing.
+struct Copied {
+    disk: SimDisk,
+    released: LogBase,
+    last_index: u64,
+}
+
+impl Copied {
+    /// The log grows by `between` entries of 10 kB after the first pass, and is released.
+    fn after(between: u64) -> Copied {
+        let source = SimDisk::new(between);
+        Wal::create(source.clone(), Identity { cluster: CLUSTER, node: 1, incarnation: 1 }, options(), &[])
+            .expect("new");
+        let (mut wal, _) = Wal::open(source.clone(), options()).expect("opens");
+        wal.set_hard_state(VOTE).expect("written");
+        append(&mut wal, 10);
+        let disk = source.copy();
+
+        let released = append(&mut wal, between);
+        let last_index = append(&mut wal, 14).index;
+        save(&source, released);
+        graven_snapshot::note_released(&source, released.index, Some(released)).expect("noted");
+        wal.release_from_now(released.index + 1);
+        while wal.release_step().expect("released") {}
+        wal.close().expect("closed");
+
+        for name in source.names() {
+            let _ = disk.remove(&name);
+            let file = disk.create(&name, WriteMode::Buffered).expect("created");
+            file.allocate(source.file_len(&name).expect("a file")).expect("allocated");
+            file.write_at(0, &source.bytes_of(&name).expect("a file")).expect("written");
+            file.sync_data().expect("synced");
+        }
+        disk.sync_dir().expect("synced");
+        Copied { disk, released, last_index }
+    }
+
+    /// A directory that opens only because its leftovers are proven.
+    fn with_gap() -> Copied {
+        let copied = Copied::after(40);
+        assert!(Wal::open(copied.disk.copy(), options()).is_err());
+        open_without_leftovers(copied.disk.copy(), options()).expect("opens");
+        copied
+    }
+
+    fn segments(&self) -> Vec<String> {
+        self.disk.names().into_iter().filter(|name| name.ends_with(".seg")).collect()
+    }
+
+    fn assert_refused(&self) {
+        let before = self.segments();
+        let refusal = open_without_leftovers(self.disk.clone(), options()).map(drop).expect_err("nothing is proven");
+        assert!(refusal.is_damage(), "{refusal}");
+        assert_eq!(self.segments(), before);
+    }
+}
+
+fn append(wal: &mut Wal<SimDisk>, count: u64) -> LogBase {
+    for _ in 0..count {
+        wal.append_bytes(&[7; 10_000]).expect("appended");
+    }
+    wal.sync().expect("synced");
+    wal.tail()
+}
+
+fn save(disk: &SimDisk, base: LogBase) {
+    graven_snapshot::save(disk, &Checkpoint { cluster: CLUSTER, base, state: vec![1] }).expect("saved");
+}
+
+#[test]
+fn a_copy_opens_with_its_live_entries_and_its_vote_wherever_the_power_fails() {
+    for between in [1, 4, 8, 12, 40] {
+        let copied = Copied::after(between);
+        for changes in 0.. {
+            let disk = copied.disk.copy();
+            disk.power_off_after(changes);
+            let has_opened = open_without_leftovers(disk.clone(), options()).is_ok();
+
+            let (_, log) = open_without_leftovers(disk.crash(changes), options())
+                .unwrap_or_else(|error| panic!("{between} entries, {changes} changes: {error}"));
+            assert!(log.base.index <= copied.released.index);
+            assert_eq!((log.last_index, log.hard_state), (copied.last_index, VOTE));
+            if has_opened {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn segments_stay_without_a_checkpoint_that_matches_the_rest() {
+    let copied = Copied::with_gap();
+    copied.disk.remove(&graven_snapshot::name_of(copied.released.index)).expect("removed");
+    copied.assert_refused();
+
+    save(&copied.disk, LogBase { chain: Chain(1), ..copied.released });
+    copied.assert_refused();
+}
+
+#[test]
+fn segments_stay_if_the_release_is_that_of_an_unfinished_installation() {
+    let copied = Copied::with_gap();
+    graven_snapshot::note_released(&copied.disk, copied.last_index + 100, None).expect("noted");
+    copied.assert_refused();
+}
+
+#[test]
+fn segments_stay_if_a_live_one_is_missing() {
+    for distance in [0, 1] {
+        let copied = Copied::with_gap();
+        let (wal, _) = open_without_leftovers(copied.disk.copy(), options()).expect("opens");
+        let first_live = wal.reader().segment_of(copied.released.index + 1).expect("a segment");
+
+        copied.disk.remove(&format!("{:016x}.seg", first_live.0 + distance)).expect("removed");
+        copied.assert_refused();
+    }
+}
