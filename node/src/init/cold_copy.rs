@@ -21,6 +21,13 @@ use crate::disk::leftovers::open_without_leftovers;
 use crate::disk::replace_file::replace_file;
 use crate::errors::StartError;
 
+/// The other cause of a log that seems to have lost entries, and its remedy. Files that are newer
+/// than the rest of a directory cannot be told from a loss.
+#[doc(hidden)]
+pub const OVER_NEWER_FILES: &str = "if all nodes were put back to a cold copy that was unpacked over their \
+    directories, newer files have stayed behind: on each node, move the data directory away and unpack the copy again \
+    (\"Cold copies\" in docs/operate/backup.md)";
+
 const FILE: &str = "cold-copy";
 const KEEP_TOKENS: &str = "keep-tokens";
 const VOID_TOKENS: &str = "void-tokens";

@@ -38,7 +38,7 @@ pub enum RestoreError {
     /// A checkpoint covers entries that are missing from the log, although they were once durable
     /// on this node.
     #[error(
-        "the log ends at entry {last}, but a checkpoint covers entry {index}: its end was lost, and perhaps a vote; put the files back, or replace this node with `graven member replace`"
+        "the log ends at entry {last}, but a checkpoint covers entry {index}: its end was lost, and perhaps a vote; put the missing files back if you have them"
     )]
     Shortened {
         /// Index of the last entry that the log still has.

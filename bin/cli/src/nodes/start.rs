@@ -7,10 +7,12 @@ use std::process::ExitCode;
 
 use clap::Args;
 use graven_node::config::{LogFormat, LogSection, NodeConfig};
+use graven_node::init::cold_copy::OVER_NEWER_FILES;
 use graven_node::init::recover::newest_place;
 use graven_node::start::daemon::{DaemonError, Options};
 use graven_node::{Fatal, StartError};
 use graven_replica::Alarm;
+use graven_replica::disk::restore::RestoreError;
 use graven_snapshot::RELEASED_FILE;
 use graven_wal::OpenError;
 use tracing::level_filters::LevelFilter;
@@ -110,7 +112,14 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
             Failure::new(ErrorCode::Unavailable, error)
         }
 
-        DaemonError::Start(StartError::Read { .. } | StartError::Restore { .. }) => replacement.of_damaged(error, ""),
+        DaemonError::Start(StartError::Restore { source: RestoreError::Shortened { .. }, .. }) => {
+            let repair = format!("graven wal repair {} --accept-data-loss", quoted(data_dir));
+            let alone = format!("a node without peers accepts the loss with `{repair}`");
+            replacement.of_damaged(format!("{error}; {OVER_NEWER_FILES}; {alone}"), WITH_LEADER)
+        }
+        DaemonError::Start(StartError::Read { .. } | StartError::Restore { .. }) => {
+            replacement.of_damaged(error, WITH_LEADER)
+        }
         DaemonError::Start(StartError::Unmendable { .. }) if !data_dir.join(RELEASED_FILE).exists() => {
             let lost = format!("the file `{RELEASED_FILE}` is missing too, so trimmed segments count as lost");
             replacement.of_damaged(format!("{error}; {lost}"), "if you cannot put it back, ")
@@ -120,20 +129,24 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
             let next = format!(
                 "`graven wal repair {dir} --accept-data-loss` ends the log before the damage and keeps the rest in a separate directory"
             );
-            Failure::new(ErrorCode::Damaged, format!("{error}; {next}"))
+            Failure::new(ErrorCode::Damaged, format!("{error}; {OVER_NEWER_FILES}; otherwise {next}"))
         }
         // The node's log differs from another node's. The node must stay down: after a restart it
         // would serve records that no other node has.
         DaemonError::Fatal(Fatal::Alarm(Alarm::Diverged { .. })) | DaemonError::Start(StartError::Diverged { .. }) => {
             replacement.of_damaged(error, "if this node's log is the wrong one, ")
         }
-        DaemonError::Start(StartError::Unmendable { .. } | StartError::InDoubt { .. }) => {
-            replacement.of_damaged(error, "")
+        DaemonError::Start(StartError::Unmendable { .. }) => {
+            replacement.of_damaged(format!("{error}; {OVER_NEWER_FILES}"), WITH_LEADER)
         }
+        DaemonError::Start(StartError::InDoubt { .. }) => replacement.of_damaged(error, WITH_LEADER),
 
         _ => Failure::internal(format!("{error} (data directory {})", data_dir.display())),
     }
 }
+
+/// The condition of the advice to replace a damaged node.
+const WITH_LEADER: &str = "if the other nodes have a leader, ";
 
 /// The denied call on one of the node's files that has caused `error`, if any.
 fn denial(error: &DaemonError, config: &NodeConfig) -> Option<Denied> {

@@ -134,7 +134,15 @@ pub(crate) fn interrupted_recovery(config: &NodeConfig) -> Option<String> {
 }
 
 fn mark_cold_copy(config: &NodeConfig, tokens: Tokens, global: &Global) -> CliResult {
-    let voided = cold_copy::mark(config, tokens).map_err(|error| failure(&error, config))?;
+    let voided = cold_copy::mark(config, tokens).map_err(|error| {
+        let mut failure = failure(&error, config);
+        if let Failure::Error(error) = &mut failure
+            && error.code == ErrorCode::Damaged
+        {
+            error.message = format!("{}; {}", error.message, cold_copy::OVER_NEWER_FILES);
+        }
+        failure
+    })?;
     super::restore::note_voided(&voided, global);
 
     let name = &config.name;

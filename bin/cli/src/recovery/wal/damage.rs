@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 
 use graven_frame::Kind;
+use graven_node::init::cold_copy::OVER_NEWER_FILES;
 use graven_node::internals::{NEWEST_SEGMENT_FILE, denial_in, find_leftovers, find_lost_segment};
 use graven_replica::LogOffset;
 use graven_replica::disk::proven_release::{LogExtent, proven_release};
@@ -185,7 +186,7 @@ impl Flaw {
             }
             Flaw::Misplaced { why: Misplaced::Foreign, file } => format!("move {file} away"),
             Flaw::Misplaced { .. } | Flaw::LostSegment(_) => {
-                "restore the missing files, or replace this node with `graven member replace`".to_owned()
+                format!("restore the missing files; {OVER_NEWER_FILES}; if the other nodes have a leader, replace this node with `graven member replace`")
             }
             Flaw::Marker => "`graven start` prints the commands that put a new node in its place".to_owned(),
             Flaw::Snapshot { file, .. } if body::id_of(file).is_some() => {
