@@ -21,6 +21,7 @@ import paused_disk
 import permissions
 import procedures
 import refused_writes
+import removed_nodes
 import reserves
 import reused_names
 import slow_syncs
@@ -48,6 +49,7 @@ SHORT = (
     texts.batch_is_a_maximum,
     procedures.procedures,
     copies.copied_directories,
+    removed_nodes.removed_nodes_are_no_voters,
     permissions.stray_file_changes_no_error,
     permissions.denied_files_are_no_damage,
     permissions.key_of_a_group,
