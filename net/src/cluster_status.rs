@@ -33,7 +33,7 @@ pub fn assemble(
         let has_certain_members = by_leader.is_some();
         let member_ids = match by_leader {
             Some(report) => member_ids([report]),
-            None => member_ids(reports.values().flatten()),
+            None => member_ids(newest_lists(&reports)),
         };
         let cluster_id = reports.values().flatten().map(|report| report.cluster_id.clone()).next();
         let leader = best.and_then(|report| report.leader.clone());
@@ -56,6 +56,16 @@ pub fn assemble(
         add_last_known_zones(&mut nodes);
         ClusterStatus { cluster_id, leader, nodes: nodes.into_values().collect() }
     })
+}
+
+/// The reports with the newest list of members: those of the nodes that have committed the most,
+/// and among these have the longest log. A node that repairs its log reports no index, so its list
+/// may be the newest too.
+fn newest_lists(reports: &BTreeMap<String, Result<NodeReport, String>>) -> impl Iterator<Item = &NodeReport> {
+    let progress = |report: &NodeReport| report.status.commit_index.map(|commit| (commit, report.status.last_index));
+    let lists = reports.values().flatten().filter(|report| !report.members.is_empty());
+    let newest = lists.clone().filter_map(progress).max();
+    lists.filter(move |report| progress(report).is_none_or(|own| Some(own) == newest))
 }
 
 /// The id of the member of each name. If the reports disagree, the highest id is the newest.
