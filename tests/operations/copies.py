@@ -20,13 +20,13 @@ RECORD_BYTES = 16 << 10
 # Numbers of records that end in the same segment, in the next one, among the spares, and beyond the spares.
 AMOUNTS = (2, 40, 200, 1200)
 # Each command copies the directory {source} into {target}, and deletes nothing there.
-COPIERS = (
+OVERWRITING = (
     "cp -a {source} {target}",
-    "cp -au --sparse=always {source} {target}",
     "tar -C {source}/.. -cSf - {name} | tar -C {target} -xpf -",
     "rsync -a --checksum {source} {target}",
     "rsync -aS --ignore-times {source} {target}",
 )
+COPIERS = (*OVERWRITING, "cp -au --sparse=always {source} {target}")
 
 
 class Log:
@@ -60,8 +60,8 @@ class Log:
             assert read == "".join(self.records[self.first_offset :]), f"{name} has other records than it should"
 
 
-def copier(random: Random, name: str, source: str, target: str) -> str:
-    line = random.choice(COPIERS).format(name=name, source=f"{source}/{name}", target=target)
+def copier(random: Random, name: str, source: str, target: str, lines: tuple[str, ...] = COPIERS) -> str:
+    line = random.choice(lines).format(name=name, source=f"{source}/{name}", target=target)
     print(f"    {line}")
     return line
 
@@ -142,8 +142,7 @@ def is_refused_over_nodes(site: Installation, random: Random) -> bool:
     refusals = []
     for name in site.names:
         site.must(f"mkdir cold; tar -C cold -xpf {name}-cold.tar")
-        # A copier that skips newer files would put nothing back.
-        site.must(copier(random, name, "cold", "hosts").replace("cp -au", "cp -a") + "; rm -r cold")
+        site.must(copier(random, name, "cold", "hosts", OVERWRITING) + "; rm -r cold")
         marked = site.run(f"graven recover --config hosts/{name}/graven.toml --cold-copy")
         if marked.returncode != 0:
             assert "member replace" not in marked.stderr, f"the remedy needs a leader: {marked.stderr}"

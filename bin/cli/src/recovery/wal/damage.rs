@@ -186,7 +186,8 @@ impl Flaw {
             }
             Flaw::Misplaced { why: Misplaced::Foreign, file } => format!("move {file} away"),
             Flaw::Misplaced { .. } | Flaw::LostSegment(_) => {
-                format!("restore the missing files; {OVER_NEWER_FILES}; if the other nodes have a leader, replace this node with `graven member replace`")
+                let replace = "if the other nodes have a leader, replace this node with `graven member replace`";
+                format!("restore the missing files; {OVER_NEWER_FILES}; {replace}")
             }
             Flaw::Marker => "`graven start` prints the commands that put a new node in its place".to_owned(),
             Flaw::Snapshot { file, .. } if body::id_of(file).is_some() => {
