@@ -106,9 +106,8 @@ class Cursor:
     offset: int
     was_taken_from: bool = False
     has_workers: bool = False
-    # Whether a group has ever committed it, and whether another consumer has moved it since.
+    # Whether a group has ever committed it.
     is_committed: bool = False
-    is_ordinary: bool = False
     # Whether a take of unknown outcome may have leased records to nobody.
     has_lost_take: bool = False
     acked: set[int] = field(default_factory=set)
@@ -267,14 +266,7 @@ class Model:
             return 0
         if any(self.groups[name].member for name in stream.awaited):
             return 0
-        holding = [self.furthest(stream, name) for name in stream.cursors if self.holds_back(stream, name)]
-        return min(holding, default=stream.end if stream.topic.groups else 0)
-
-    def holds_back(self, stream: Stream, name: str) -> bool:
-        """Whether `until-read` must respect a cursor. That of a group without members does not count."""
-        cursor, member = stream.cursors[name], self.groups[name].member
-        is_consumed = member is not None and member.topic == stream.topic.name
-        return cursor.has_workers or cursor.is_ordinary or name not in stream.topic.groups or is_consumed
+        return min((self.furthest(stream, name) for name in stream.cursors), default=0)
 
     def furthest(self, stream: Stream, name: str) -> int:
         """Upper bound of a cursor's offset: the first record that is not acknowledged, given up or trimmed."""

@@ -52,8 +52,6 @@ def advance_cursor(world: World) -> None:
         if reply.is_done:
             equal(reply.json()["offset"], target, Rule.CURSOR, f"the advanced cursor {name} of {stream.name}")
         stream.cursors.setdefault(name, cursor).move(target)
-        # After a lost answer, an advance that moves nothing leaves no trace to look for.
-        cursor.is_ordinary |= reply.is_done
         stream.awaited.discard(name)
 
 

@@ -119,7 +119,7 @@ def commit_offset(world: World) -> None:
         # The commit may have made the cursor the group's without moving it.
         stream.topic.groups.add(name)
         group.users.add(caller)
-        group.founder, cursor.is_ordinary = None, False
+        group.founder = None
         return offset != cursor.offset and offset_of(world, stream, name) == offset
 
     if world.write(
@@ -139,7 +139,7 @@ def record_commit(world: World, caller: Caller, stream: Stream, name: str, offse
     stream.awaited.discard(name)
     cursor = stream.cursors.setdefault(name, Cursor(offset))
     cursor.move(offset)
-    cursor.is_committed, cursor.is_ordinary = True, False
+    cursor.is_committed = True
 
 
 def check_offset(world: World, stream: Stream, name: str) -> None:

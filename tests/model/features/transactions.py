@@ -73,7 +73,6 @@ def add_advance(world: World, draft: Draft, stream: Stream) -> None:
 
     def apply(_: int | None) -> None:
         stream.cursors.setdefault(name, cursor).move(offset)
-        cursor.is_ordinary = True
         stream.awaited.discard(name)
 
     draft.effects.append(apply)

@@ -151,9 +151,8 @@ fn a_cursor_that_is_taken_over_from_a_group_holds_records_back_and_outlives_the_
     let advance = CursorChange::Advance { offset: StreamOffset(2), expected: None, by_admin: false };
     for change in [take, advance, CursorChange::Create(StreamOffset(0))] {
         let mut cluster = Cluster::new(Keep::UntilRead);
-        cluster.cursor(1, "audit", CursorChange::Create(StreamOffset(5)));
         cluster.commit(1, "billing", 2);
-        assert_eq!(cluster.trim_bound(1), 5, "a group without members does not count");
+        assert_eq!(cluster.trim_bound(1), 0, "a group without members starts no trim");
         cluster.cursor(1, "billing", change.clone());
         assert_eq!(cluster.trim_bound(1), 2, "{change:?}");
         cluster.pass_days(8);
@@ -184,14 +183,52 @@ fn a_read_only_caller_cannot_become_the_first_consumer() {
 }
 
 #[test]
-fn a_cursor_that_an_operator_has_set_back_counts_until_its_group_commits() {
+fn a_group_without_members_holds_records_back_until_it_is_deleted_or_expires() {
+    let delete: fn(&mut Cluster) = |cluster| {
+        cluster.submit(GroupCommand::new("billing".to_owned(), GroupChange::Delete));
+    };
+    let drop_cursor: fn(&mut Cluster) = |cluster| {
+        cluster.cursor(1, "billing", CursorChange::Drop);
+    };
+    let expire: fn(&mut Cluster) = |cluster| cluster.pass_days(8);
+
+    for release in [delete, drop_cursor, expire] {
+        let mut cluster = Cluster::new(Keep::UntilRead);
+        cluster.commit(1, "billing", 2);
+        cluster.grow(2);
+        for partition in [1, 2] {
+            cluster.cursor(partition, "audit", CursorChange::Create(StreamOffset(5)));
+        }
+        assert_eq!([cluster.trim_bound(1), cluster.trim_bound(2)], [2, 0]);
+
+        release(&mut cluster);
+        assert_eq!([cluster.trim_bound(1), cluster.trim_bound(2)], [5, 5]);
+    }
+}
+
+#[test]
+fn groups_without_members_start_no_trim() {
     let mut cluster = Cluster::new(Keep::UntilRead);
-    cluster.cursor(1, "audit", CursorChange::Create(StreamOffset(5)));
-    cluster.commit(1, "billing", 4);
-    cluster.cursor(1, "billing", CursorChange::Set(StreamOffset(1)));
-    assert_eq!(cluster.trim_bound(1), 1);
     cluster.commit(1, "billing", 2);
-    assert_eq!(cluster.trim_bound(1), 5);
+    cluster.commit(1, "audit", 4);
+    assert_eq!(cluster.trim_bound(1), 0);
+
+    cluster.join("audit", false);
+    assert_eq!(cluster.trim_bound(1), 2);
+}
+
+#[test]
+fn a_cursor_that_is_taken_over_from_a_group_holds_no_other_partition_back() {
+    let mut cluster = Cluster::new(Keep::UntilRead);
+    cluster.commit(1, "billing", 2);
+    cluster.grow(2);
+    cluster.cursor(2, "audit", CursorChange::Create(StreamOffset(5)));
+
+    cluster.cursor(1, "billing", CursorChange::Set(StreamOffset(1)));
+    assert_eq!([cluster.trim_bound(1), cluster.trim_bound(2)], [1, 0], "an operator's move is no takeover");
+
+    cluster.take("billing");
+    assert_eq!(cluster.trim_bound(2), 5);
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! The holds, the shares and the reports of retention, as measured in a log and its archive.
 
 use graven_protocol::FEATURE_LEVEL;
-use graven_protocol::stream_retention::Keep;
+use graven_protocol::stream_retention::{Keep, StreamRetention};
 
 use super::*;
+use crate::features::groups::table::{Committed, GroupChange, GroupCommand};
 use crate::features::retention::stop::StopCause;
 use crate::workers::streams::usage::Tally;
 
@@ -78,6 +79,26 @@ fn each_slow_consumer_is_a_hold_whose_remedy_tells_of_the_others() {
     assert!(fixture.submit(CursorCommand::new(1, "ahead".to_owned(), CursorChange::Create(StreamOffset(50)))));
     fixture.assert_holds(&[("cursor slow of jobs", 100), ("cursor ahead of jobs", 50)]);
     assert!(matches!(fixture.overlap("other consumers keep"), Some(40..=60)));
+}
+
+#[test]
+fn a_group_without_members_is_named_also_where_it_has_not_committed() {
+    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    let retention = StreamRetention { keep: Keep::UntilRead, keep_bytes: None };
+    let topic = NewStream { name: "jobs".to_owned(), retention, ..NewStream::default() };
+    assert!(fixture.submit(TopicCommand::Create(topic, 2, Default::default())));
+    fixture.append_noise("jobs", 50);
+    fixture.append_noise("jobs/1", 50);
+
+    let commit = GroupChange::Commit(vec![(1, Committed::default())]);
+    assert!(fixture.submit(GroupCommand::new("trial".to_owned(), commit)));
+    fixture.assert_holds(&[("stream jobs", 100)]);
+
+    for partition in [1, 2] {
+        let at_end = CursorChange::Create(StreamOffset(50));
+        assert!(fixture.submit(CursorCommand::new(partition, "billing".to_owned(), at_end)));
+    }
+    fixture.assert_holds(&[("group trial of jobs", 100)]);
 }
 
 #[test]
