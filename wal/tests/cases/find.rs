@@ -1,5 +1,7 @@
 //! Lookups by index, offset and time return the same entry as reading the whole log.
 
+use std::fmt::Debug;
+
 use crate::common::{IDENTITY, Random, base, control, first, read_all, records};
 use graven_frame::{Frame, Kind};
 use graven_wal::inspect::SegmentInfo;
@@ -115,4 +117,48 @@ fn footer_damaged_while_the_log_is_open_is_reported() {
     }
     println!("{named} look-ups named it");
     assert!(named > 100);
+}
+
+/// Each number of a footer's index steers some kind of lookup. After a flip of a random bit, a
+/// lookup of any kind returns the right entry or reports the damage.
+#[test]
+fn no_flipped_bit_in_a_footer_leads_a_lookup_to_another_entry() {
+    for seed in 0..2 {
+        let (disk, wal, all) = tangled(seed);
+        wal.close().expect("no fault");
+        let mut sealed = graven_wal::inspect::verify(&disk).expect("closed").segments;
+        sealed.retain(|segment| segment.entries.is_some());
+        sealed.pop();
+
+        let (wal, _) = Wal::open(disk.clone(), large()).expect("closed");
+        let reader = wal.reader();
+        let mut random = Random(seed);
+
+        for _ in 0..40 {
+            let segment = &sealed[random.below(sealed.len() as u64) as usize];
+            let name = format!("{}.seg", segment.id);
+            // The low bytes of the numbers, whose flips leave plausible values.
+            let at = segment.written - 8 * (1 + random.below(32)) + random.below(2);
+            let flip = 1_u8 << random.below(8);
+            let context = format!("seed {seed}, {name}, byte {at}, flip {flip}");
+
+            disk.rot(&name, at, |byte| *byte ^= flip);
+            let (first, last) = segment.entries.expect("not empty");
+            for header in all.iter().map(Frame::header).filter(|header| (first..=last).contains(&header.index)) {
+                assert_right_or_damaged(reader.header(header.index), *header, &context);
+                assert_right_or_damaged(reader.index_of_time(header.timestamp_ms), Some(header.index), &context);
+                if header.kind == Kind::Records {
+                    assert_right_or_damaged(reader.index_of_offset(header.base_offset), Some(header.index), &context);
+                }
+            }
+            disk.rot(&name, at, |byte| *byte ^= flip);
+        }
+    }
+}
+
+#[track_caller]
+fn assert_right_or_damaged<T: PartialEq + Debug>(found: Result<T, ReadError>, expected: T, context: &str) {
+    if !matches!(found, Err(ReadError::Damaged(_))) {
+        assert_eq!(found, Ok(expected), "{context}");
+    }
 }
