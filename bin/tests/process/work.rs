@@ -2,9 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
 
+use graven_test_support::skipped;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -197,13 +201,40 @@ fn a_worker_replaces_its_killed_guard() {
 }
 
 #[test]
-fn the_dead_letter_of_an_oversized_record_says_why() {
+fn an_oversized_record_is_named_by_its_worker_and_fails_every_run_of_its_dead_letters() {
     let dev = Dev::start(1, &["limits.max_record_bytes=4M"]);
     dev.run_with(&["append", "--stream", "orders"], &vec![b'x'; 2 << 20]).expect(0);
     dev.run(&["stream", "close", "orders"]).expect(0);
 
-    dev.run(&work(&[], "true")).expect(0);
+    let said = dev.run(&work(&["--quiet"], "true")).expect(0).stderr;
+    assert!(said.contains("record 0") && said.contains("too large"), "{said}");
     assert_eq!(dead_letters(&dev)[0].1["error"], "too large for a work queue");
+
+    for _ in 0..2 {
+        let said = dev.run(&work(&["--failed"], "true")).expect(4).stderr;
+        assert!(said.contains("too large") && said.contains("stream drop orders/failed/failed"), "{said}");
+    }
+
+    // Another queue passes the same dead letter, but has lost nothing.
+    dev.run(&["cursor", "advance", "audit", "1", "--stream", "orders"]).expect(0);
+    dev.run(&["work", "orders", "--cursor", "audit", "--failed", "--", "true"]).expect(0);
+
+    dev.run(&["stream", "drop", "orders/failed/failed"]).expect(0);
+    dev.run(&work(&["--failed"], "true")).expect(0);
+}
+
+#[test]
+fn a_worker_of_a_topic_names_the_records_that_were_trimmed_before_it_got_them() {
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "orders", "--partitions", "2"]).expect(0);
+    dev.run(&["cursor", "set", "billing", "start", "--topic", "orders"]).expect(0);
+    dev.run_with(&["append", "--stream", "orders/1"], b"a\nb\nc\n").expect(0);
+    dev.run(&["stream", "trim", "orders/1", "--before", "2"]).expect(0);
+    dev.run(&["stream", "close", "orders"]).expect(0);
+
+    let done = dev.run(&["work", "--topic", "orders", "--cursor", "billing", "--", "cat"]).expect(0);
+    assert_eq!(done.text(), "c\n");
+    assert!(done.stderr.contains("2 records from offset 0 of partition 1"), "{}", done.stderr);
 }
 
 #[test]
@@ -312,6 +343,45 @@ fn read_commits_only_what_has_left_the_pipe() {
 
     assert_eq!(dev.run(&["read", "--cursor", "all", "--from", "-2"]).expect(0).text(), "8\n9\n");
     assert_eq!(dev.run(&["read", "--cursor", "all"]).expect(0).text(), "");
+}
+
+/// Node.js gives its children sockets as pipes.
+#[test]
+fn read_commits_only_what_has_left_a_socket() {
+    const RECORDS: u64 = 50_000;
+    let dev = cluster(1, RECORDS);
+
+    // Reads `bytes` of the output of `count` records, and closes the socket. Returns the cursor.
+    let consume = |count: u64, bytes: usize| {
+        dev.run(&["cursor", "set", "billing", "0", "--stream", "orders"]).expect(0);
+        let (mut socket, stdout) = UnixStream::pair().expect("sockets");
+        let read = ["read", "--stream", "orders", "--cursor", "billing", "--count", &count.to_string()];
+        let child = dev.command(&read).stdout(OwnedFd::from(stdout)).stderr(Stdio::piped()).spawn();
+        let mut reader = Running(child.expect("it starts"));
+
+        socket.read_exact(&mut vec![0; bytes]).expect("records");
+        drop(socket);
+        assert!(wait_for_exit(&mut reader.0, PATIENCE).success());
+        let said = std::io::read_to_string(reader.0.stderr.take().expect("piped")).expect("text");
+        (!said.contains("cannot tell")).then(|| info(&dev)["offset"].as_u64().expect("a cursor"))
+    };
+
+    let Some(offset) = consume(10, 20) else { return skipped("this kernel has no diagnostics of Unix sockets") };
+    assert_eq!(offset, 10, "all records were read before the socket was closed");
+    assert_eq!(consume(10, 1), Some(0), "the socket was closed with all records in it");
+    assert_eq!(consume(RECORDS, 1), Some(0), "the socket was closed during the writes");
+}
+
+#[test]
+fn read_warns_if_it_cannot_tell_what_has_been_received() {
+    let dev = cluster(1, 3);
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let stdout = TcpStream::connect(listener.local_addr().expect("bound")).expect("connected");
+
+    let mut read = dev.command(&["read", "--quiet", "--stream", "orders", "--cursor", "billing"]);
+    let done = read.stdout(OwnedFd::from(stdout)).stderr(Stdio::piped()).output().expect("it runs");
+    assert!(done.status.success() && String::from_utf8_lossy(&done.stderr).contains("cannot tell"), "{done:?}");
+    assert_eq!(info(&dev)["offset"], 3);
 }
 
 #[test]

@@ -122,8 +122,8 @@ fn readers_of_a_part_are_told_what_compaction_has_removed() {
 
     graven(&dev, "cursor set c 0 --stream users", "").expect(0);
     for (command, note) in [
-        ("read --topic users --from 1", "deletions may be missing"),
-        ("read --stream users --until 1", "compaction has passed --until"),
+        ("read --quiet --topic users --from 1", "deletions may be missing"),
+        ("read --quiet --stream users --until 1", "compaction has passed --until"),
         ("read --stream users --from -2", "counts the gaps"),
         ("cursor info c --stream users", "difference of offsets"),
     ] {
