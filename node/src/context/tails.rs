@@ -268,6 +268,20 @@ mod tests {
     }
 
     #[test]
+    fn a_stalled_reader_keeps_no_evicted_batch() {
+        let mut tail = Arc::new(Tails::default()).join(SourceKey::Log);
+        offer(&tail, 0..1, 1);
+        let batch = Arc::downgrade(lock(&tail.all.0).batches.values().next().expect("offered"));
+        assert_eq!(take(&mut tail, 0), [0]);
+
+        for offset in 1..10 {
+            offer(&tail, offset..offset + 1, BYTES_MAX / 8);
+        }
+        assert_eq!(batch.strong_count(), 0);
+        assert_eq!(tail.text(0, &Selection::Plain, &|_| Some(Vec::new())), None);
+    }
+
+    #[test]
     fn text_is_encoded_once_and_only_for_readers_of_the_same_bytes() {
         let mut tail = Arc::new(Tails::default()).join(SourceKey::Log);
         offer(&tail, 0..2, 1);

@@ -203,7 +203,8 @@ mod tests {
         let (new, back) = (Client { began, came_back_in: None }, Client { began, came_back_in: Some(1) });
         assert!(!checked.update(Lag::None), "nobody is woken while all is well");
         assert_eq!(new.ends(&checked), None);
-        for (lag, stays) in [(Lag::Behind, Some(began + RECONNECT_GRACE)), (Lag::Isolated, None)] {
+        let stays = Some(began + RECONNECT_GRACE);
+        for lag in [Lag::Behind, Lag::Isolated] {
             assert!(checked.update(lag));
             assert_eq!((new.ends(&checked), back.ends(&checked)), (Some(began), stays), "{lag:?}");
         }
