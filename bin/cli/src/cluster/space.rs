@@ -87,6 +87,8 @@ fn tables(nodes: &[NodeSpace], holds: &[Hold]) -> String {
 fn advice(hold: &Hold, global: &Global) -> Option<String> {
     let (cursor, name) = match hold.kind.as_str() {
         "cursor" => hold.name.split_once(" of ")?,
+        // A group's name may contain blanks, unlike that of a Kafka topic.
+        "group" => hold.name.rsplit_once(" of ")?,
         // This hold is named after the source of the forks, which must stay.
         "forks" => return None,
         _ => ("", hold.name.as_str()),
@@ -102,6 +104,7 @@ fn advice(hold: &Hold, global: &Global) -> Option<String> {
         ("archive now", String::new(), "to free its dead bytes"),
         ("bucket status", String::new(), "to see the uploads"),
         ("cursor set", format!(" {cursor} end --topic {name}"), "to skip its unread records, which DELETES them"),
+        ("cursor drop", format!(" {cursor} --topic {name}"), "to drop its offsets, which DELETES its unread records"),
         ("snapshot drop", format!(" {name}"), "to DELETE the snapshot"),
         ("stream drop", format!(" {name}"), "to DELETE the whole stream, if nobody needs it"),
     ];

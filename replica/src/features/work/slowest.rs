@@ -4,11 +4,12 @@
 //!
 //! | consumer | stream | kept by |
 //! |---|---|---|
-//! | a group with members | each partition of its topics | [`Slowest::of`] |
+//! | a group's member | each partition of the topics that it subscribes to | [`Slowest::of`] |
+//! | a group with a commit, even without members | each partition of that topic | [`Slowest::of`] |
 //! | a cursor name in all partitions of a topic | a new partition | [`inherited_cursors`] |
 //! | a work queue with dead letters | `STREAM/failed` | [`Slowest::of`] |
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use graven_protocol::ErrorCode;
@@ -26,14 +27,15 @@ use crate::shares::Submitter;
 pub(crate) struct Slowest<'a> {
     streams: &'a Streams,
     cursors: &'a StreamCursors,
-    /// For each topic, the names of the consumer groups that have members, and that subscribe to
-    /// the topic or have committed an offset in it. Built lazily.
-    groups: OnceCell<HashMap<String, BTreeSet<&'a str>>>,
+    /// For each topic, the names of the consumer groups whose members subscribe to it. Built lazily.
+    subscribers: OnceCell<HashMap<String, BTreeSet<&'a str>>>,
+    /// A cache of [`Slowest::committers_of`], by topic.
+    committers: RefCell<HashMap<String, BTreeSet<&'a str>>>,
 }
 
 impl<'a> Slowest<'a> {
     pub(crate) fn new(streams: &'a Streams, cursors: &'a StreamCursors) -> Slowest<'a> {
-        Slowest { streams, cursors, groups: OnceCell::new() }
+        Slowest { streams, cursors, subscribers: OnceCell::new(), committers: RefCell::default() }
     }
 
     /// The offset that all consumers of stream `id` have reached; 0 if the stream has no consumers.
@@ -41,7 +43,8 @@ impl<'a> Slowest<'a> {
         let offset = self.cursors.slowest(id);
         let stream =
             self.streams.latest(id).filter(|stream| stream.is_kept_until_read() && offset > stream.first_offset());
-        let is_awaited = stream.is_some_and(|stream| self.awaits_group(stream) || self.awaits_redrive(stream));
+        let is_awaited =
+            stream.is_some_and(|stream| !self.awaited_groups(stream).is_empty() || self.awaits_redrive(stream));
         if is_awaited { StreamOffset::ZERO } else { offset }
     }
 
@@ -49,23 +52,49 @@ impl<'a> Slowest<'a> {
         self.cursors.get(&(stream.info.id, name.to_owned())).is_some()
     }
 
-    /// Whether a consumer group with members reads the stream's topic, but has not committed an
-    /// offset for this stream yet.
-    fn awaits_group(&self, stream: &Stream) -> bool {
-        let groups = self.groups.get_or_init(|| self.groups_by_topic()).get(topic_of(self.streams, stream));
-        groups.is_some_and(|groups| groups.iter().any(|group| !self.has_cursor(stream, group)))
+    /// The consumer groups that read the stream's topic, but have no cursor in this stream yet.
+    pub(crate) fn awaited_groups(&self, stream: &Stream) -> BTreeSet<&'a str> {
+        let topic = topic_of(self.streams, stream);
+        let subscribers = self.subscribers.get_or_init(|| self.subscribers_by_topic()).get(topic);
+        let mut committers = self.committers.borrow_mut();
+        let committers = committers.entry(topic.to_owned()).or_insert_with(|| self.committers_of(topic));
+
+        let groups = subscribers.into_iter().flatten().chain(committers.iter()).copied();
+        groups.filter(|group| !self.has_cursor(stream, group)).collect()
     }
 
-    fn groups_by_topic(&self) -> HashMap<String, BTreeSet<&'a str>> {
+    fn subscribers_by_topic(&self) -> HashMap<String, BTreeSet<&'a str>> {
         let mut by_topic = HashMap::<_, BTreeSet<_>>::new();
         for (name, group) in self.cursors.groups().with_members() {
-            let committed = group.offsets.keys().filter_map(|id| self.streams.latest(*id));
-            let committed = committed.map(|stream| topic_of(self.streams, stream).to_owned());
-            for topic in committed.chain(group.subscriptions()) {
+            for topic in group.subscriptions() {
                 by_topic.entry(topic).or_default().insert(name.as_str());
             }
         }
         by_topic
+    }
+
+    /// The consumer groups that have committed an offset in `topic`. For a group without members, a
+    /// cursor that another consumer has taken over does not count. Empty for a topic with a single
+    /// partition, where each such group has its cursor.
+    fn committers_of(&self, topic: &str) -> BTreeSet<&'a str> {
+        let cursors = self.cursors;
+        let count = self.streams.latest_named(topic).map_or(0, |first| first.partitions());
+        let mut names = BTreeSet::new();
+        if count <= 1 {
+            return names;
+        }
+
+        for partition in (0..count).filter_map(|at| self.streams.latest_named(&partition_name(topic, at))) {
+            let id = partition.info.id;
+            for (name, row) in cursors.of_stream(id, "") {
+                let Some(group) = cursors.groups().get(name) else { continue };
+                let is_own = group.is_unclaimed(id) && !row.has_workers;
+                if is_own || (group.has_members() && group.offsets.contains_key(&id)) {
+                    names.insert(name);
+                }
+            }
+        }
+        names
     }
 
     /// Whether the dead letter stream `letters` must wait for a queue to reprocess its dead
@@ -94,7 +123,7 @@ pub(crate) fn check_consumer(tables: &Tables, by: &Submitter, stream: u64, name:
     let cursors = tables.stream_cursors.latest();
     let is_allowed = match cursors.get(&(stream, name.to_owned())) {
         Some(cursor) => cursor.owner == by.owner,
-        None => cursors.consumers(stream).next().is_some(),
+        None => cursors.has_consumer(stream),
     };
     if is_allowed {
         return Ok(());

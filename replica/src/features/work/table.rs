@@ -296,27 +296,24 @@ impl StreamCursors {
         &self.groups
     }
 
-    /// The cursors of a stream, except those of consumer groups without members.
-    pub(crate) fn consumers(&self, stream: u64) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
-        self.of_stream(stream, "").filter(move |&(name, row)| self.is_consumer(stream, name, row))
+    /// Whether a stream has a cursor that lets `until-read` begin to trim. Every cursor holds
+    /// records back, but those of groups without members do not suffice for a trim.
+    pub(crate) fn has_consumer(&self, stream: u64) -> bool {
+        self.of_stream(stream, "").any(|(name, row)| !self.is_of_idle_group(stream, name, row))
     }
 
-    fn is_consumer(&self, stream: u64, name: &str, row: &WorkQueue) -> bool {
-        self.group_of(stream, name, row).is_none_or(|group| group.has_members())
+    /// Whether the cursor `row` belongs to a consumer group without members.
+    pub(crate) fn is_of_idle_group(&self, stream: u64, name: &str, row: &WorkQueue) -> bool {
+        self.group_of(stream, name, row).is_some_and(|group| !group.has_members())
     }
 
-    /// The offset of the slowest of a stream's [consumers](Self::consumers); 0 if it has none.
-    /// Retention uses [`super::slowest::Slowest`].
+    /// The offset of a stream's slowest cursor; 0 unless the stream [has a
+    /// consumer](Self::has_consumer). Retention uses [`super::slowest::Slowest`].
     pub(super) fn slowest(&self, stream: u64) -> StreamOffset {
-        let mut slowest = None;
-        for (name, row) in self.of_stream(stream, "") {
-            // Compare the offsets first, because `is_consumer` looks up the group, which costs far
-            // more.
-            if slowest.is_none_or(|offset| row.offset() < offset) && self.is_consumer(stream, name, row) {
-                slowest = Some(row.offset());
-            }
+        if !self.has_consumer(stream) {
+            return StreamOffset::ZERO;
         }
-        slowest.unwrap_or(StreamOffset::ZERO)
+        self.of_stream(stream, "").map(|(_, row)| row.offset()).min().unwrap_or(StreamOffset::ZERO)
     }
 
     /// The consumer group that the cursor `row` belongs to. `None` if a non-Kafka consumer has used

@@ -97,19 +97,42 @@ pub struct HoldSurvey {
 #[derive(Debug)]
 struct Consumer {
     offset: StreamOffset,
-    /// `None` if the consumer has no cursor in the stream yet.
-    cursor: Option<String>,
+    kind: ConsumerKind,
+}
+
+#[derive(Debug)]
+enum ConsumerKind {
+    Cursor(String),
+    /// A Kafka group without members.
+    IdleGroup(String),
+    /// Any other consumer that has no cursor in the stream yet.
+    Awaited,
 }
 
 impl Consumer {
-    /// The slowest consumers of the stream `id`, the slowest first.
-    fn slowest_of(id: u64, slowest: &Slowest<'_>, cursors: &StreamCursors) -> Vec<Consumer> {
-        let consumer = |offset: StreamOffset, name: Option<&str>| Consumer { offset, cursor: name.map(str::to_owned) };
-        let mut consumers = Vec::from_iter(cursors.consumers(id).map(|(name, row)| consumer(row.offset(), Some(name))));
+    /// The slowest consumers of `stream`, the slowest first.
+    fn slowest_of(stream: &Stream, slowest: &Slowest<'_>, cursors: &StreamCursors) -> Vec<Consumer> {
+        let id = stream.info.id;
+        // Deleting a group frees nothing in a stream that waits for its first consumer.
+        if !cursors.has_consumer(id) {
+            return vec![Consumer { offset: StreamOffset::ZERO, kind: ConsumerKind::Awaited }];
+        }
+
+        let mut consumers = Vec::new();
+        for (name, row) in cursors.of_stream(id, "") {
+            let is_idle = cursors.is_of_idle_group(id, name, row);
+            let kind = if is_idle { ConsumerKind::IdleGroup } else { ConsumerKind::Cursor };
+            consumers.push(Consumer { offset: row.offset(), kind: kind(name.to_owned()) });
+        }
+        for name in slowest.awaited_groups(stream) {
+            if cursors.groups().get(name).is_some_and(|group| !group.has_members()) {
+                consumers.push(Consumer { offset: StreamOffset::ZERO, kind: ConsumerKind::IdleGroup(name.to_owned()) });
+            }
+        }
 
         let offset = slowest.of(id);
         if consumers.iter().all(|known| known.offset != offset) {
-            consumers.push(consumer(offset, None));
+            consumers.push(Consumer { offset, kind: ConsumerKind::Awaited });
         }
 
         consumers.sort_by_key(|known| known.offset);
@@ -160,7 +183,7 @@ impl HoldSurvey {
     pub(crate) fn of(tables: &Tables, inputs: HoldInputs) -> HoldSurvey {
         let cursors = tables.stream_cursors.visible();
         let slowest = Slowest::new(&tables.streams, cursors);
-        let consumers = |id: u64| (id, Consumer::slowest_of(id, &slowest, cursors));
+        let consumers = |stream: &Stream| (stream.info.id, Consumer::slowest_of(stream, &slowest, cursors));
         let queues = tables.streams.all().filter(|stream| stream.is_kept_until_read());
 
         let snapshots = tables.snapshots.visible().iter().map(|(name, named)| {
@@ -177,7 +200,7 @@ impl HoldSurvey {
             expired_before: tables.expiry.visible().before,
             list: Arc::clone(tables.archive.visible().list()),
             local_bytes: u64::MAX,
-            consumers: queues.map(|stream| consumers(stream.info.id)).collect(),
+            consumers: queues.map(|stream| consumers(stream)).collect(),
             next_stop,
             snapshots: snapshots.collect(),
             oldest_snapshot: needed_by_snapshot(tables),
@@ -385,9 +408,10 @@ impl<'a> Sums<'a> {
         let consumers = survey.consumers.get(&stream.info.id);
         let mut reasons = Vec::new();
         for consumer in consumers.into_iter().flatten().filter(|consumer| end > consumer.offset) {
-            reasons.push(match &consumer.cursor {
-                Some(cursor) => Reason::Cursor { topic, cursor },
-                None => Reason::Unread { topic },
+            reasons.push(match &consumer.kind {
+                ConsumerKind::Cursor(cursor) => Reason::Cursor { topic, cursor },
+                ConsumerKind::IdleGroup(group) => Reason::IdleGroup { topic, group },
+                ConsumerKind::Awaited => Reason::Unread { topic },
             });
         }
 

@@ -32,6 +32,11 @@ pub(super) enum Reason<'a> {
     Scheduled {
         topic: &'a str,
     },
+    /// A Kafka group without members has not read the records.
+    IdleGroup {
+        topic: &'a str,
+        group: &'a str,
+    },
     Cursor {
         topic: &'a str,
         cursor: &'a str,
@@ -100,7 +105,8 @@ impl Reason<'_> {
     pub(super) fn owns_records(self) -> bool {
         matches!(
             self,
-            Reason::Cursor { .. }
+            Reason::IdleGroup { .. }
+                | Reason::Cursor { .. }
                 | Reason::Unread { .. }
                 | Reason::Compacted { .. }
                 | Reason::Forks { .. }
@@ -120,6 +126,7 @@ impl Reason<'_> {
             Reason::Snapshot { name } => ("snapshot", name.to_owned()),
             Reason::Retention { name } => (RETENTION_HOLD, name.to_owned()),
             Reason::Scheduled { topic } => ("scheduled", topic.to_owned()),
+            Reason::IdleGroup { topic, group } => ("group", format!("{group} of {topic}")),
             Reason::Cursor { topic, cursor } => ("cursor", format!("{cursor} of {topic}")),
             Reason::Forks { topic } => ("forks", format!("forks of {topic}")),
             Reason::Unread { topic } | Reason::Compacted { topic } | Reason::Stream { topic } => {
@@ -135,7 +142,9 @@ impl Reason<'_> {
         match self {
             // With full disks, the leader refuses cursor updates and tombstones, so suggest
             // neither.
-            Reason::Cursor { .. } | Reason::Unread { .. } | Reason::Compacted { .. } if inputs.is_full => {
+            Reason::IdleGroup { .. } | Reason::Cursor { .. } | Reason::Unread { .. } | Reason::Compacted { .. }
+                if inputs.is_full =>
+            {
                 "enlarge the disks, or delete old records with `graven stream trim` or `stream drop`"
             }
             Reason::Dead | Reason::Log | Reason::Checkpoints if inputs.has_state_machine => {
@@ -164,6 +173,10 @@ impl Reason<'_> {
             Reason::Scheduled { .. } => {
                 "wait until the records are due, or enlarge the disks; `graven stream drop` deletes them with their \
                 stream"
+            }
+            Reason::IdleGroup { .. } => {
+                "start a consumer of this Kafka group, which has no members; if nobody needs the group, delete it \
+                with a Kafka tool, or its offsets with `graven cursor drop` and --topic"
             }
             Reason::Cursor { .. } => {
                 "let its consumer catch up; if nobody needs the records, `graven cursor set` with --topic skips them"
