@@ -441,10 +441,8 @@ impl Footer {
         for point in points.clone() {
             possible &= point.position <= MAX_INDEX && point.index <= tail.index;
         }
-        let points = match points.clone().next() {
-            Some(first) => Points::InFile(PointsInFile { at: points_at, count: point_count, first, last: tail.index }),
-            None => Points::default(),
-        };
+        let stored = PointsInFile::new(points_at, &Vec::from_iter(points), tail.index);
+        let points = stored.map_or_else(Points::default, Points::InFile);
 
         let footer = Footer { reset, base, tail, hard_state, known_commit, successor_ready, runs, memberships, points };
         (possible && is_possible(&footer.base) && is_possible(&footer.tail)).then_some(footer)

@@ -10,9 +10,11 @@
 //!
 //! The points of a sealed segment are read from its footer through the memory map ([`Points`]), so
 //! a segment needs only a few hundred bytes of memory. The footer's checksum is verified when the
-//! log is opened. To catch later damage, each lookup checks that its points lie within the segment.
+//! log is opened. To catch later damage, each lookup checks the points that it has found against
+//! checksums in memory.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -75,9 +77,9 @@ impl SegmentIndex {
     /// is the file position of the footer's copy of the index.
     pub(crate) fn leave_points_in_file(&mut self, at: u64) {
         if let Points::Resident(points) = &self.points
-            && let Some(first) = points.first().copied()
+            && let Some(stored) = PointsInFile::new(at, points, self.last)
         {
-            self.points = Points::InFile(PointsInFile { at, count: points.len(), first, last: self.last });
+            self.points = Points::InFile(stored);
         }
     }
 
@@ -130,7 +132,13 @@ pub(crate) struct PointsInFile {
     pub(crate) first: Point,
     /// Index of the segment's last entry when it was sealed. It may have been overwritten since.
     pub(crate) last: u64,
+    /// The CRC of each block of encoded points.
+    checksums: [u32; BLOCKS],
 }
+
+/// A footer's points have this many checksums, so that a lookup reads only a small part of them:
+/// 1 KiB for a segment of 64 MiB.
+const BLOCKS: usize = 16;
 
 impl Default for Points {
     fn default() -> Points {
@@ -200,6 +208,31 @@ impl Points {
 }
 
 impl PointsInFile {
+    /// Describes `points`, which a footer has at the file position `at`. `None` if there are none.
+    pub(crate) fn new(at: u64, points: &[Point], last: u64) -> Option<PointsInFile> {
+        let first = *points.first()?;
+        let mut stored = PointsInFile { at, count: points.len(), first, last, checksums: [0; BLOCKS] };
+
+        let blocks = points.chunks(stored.points_per_block());
+        for (checksum, block) in stored.checksums.iter_mut().zip(blocks) {
+            *checksum = crc32fast::hash(&Vec::from_iter(block.iter().flat_map(Point::encode)));
+        }
+        Some(stored)
+    }
+
+    fn points_per_block(&self) -> usize {
+        self.count.div_ceil(BLOCKS)
+    }
+
+    /// Whether the points with the numbers `wanted` are unchanged in `points`.
+    fn are_intact(&self, points: &EncodedPoints, wanted: RangeInclusive<usize>) -> bool {
+        let per_block = self.points_per_block();
+        (wanted.start() / per_block..=wanted.end() / per_block).all(|block| {
+            let bytes = points.0.chunks(per_block * POINT_BYTES).nth(block);
+            bytes.map(crc32fast::hash) == Some(self.checksums[block])
+        })
+    }
+
     /// The file position after the last encoded index point.
     fn end(&self) -> u64 {
         self.at + (self.count * POINT_BYTES) as u64
@@ -298,11 +331,14 @@ impl Lookup {
         let point = if after > 1 { all.nth(after - 1) } else { points.first };
         let next = (after > 0 && after < points.count).then(|| all.nth(after));
 
+        // A damaged point may mislead the search, but not if the search ends between two intact
+        // ones.
+        let is_intact = after > 0 && points.are_intact(&all, after - 1..=after.min(points.count - 1));
         let inside = |point: &Point| {
             (first_index..=points.last).contains(&point.index) && (OPENING_BYTES..points.at).contains(&point.position)
         };
         let ordered = next.is_none_or(|next| next.index > point.index && next.position > point.position);
-        if after == 0 || !inside(&point) || !next.as_ref().is_none_or(inside) || !ordered || key(&point) > at_most {
+        if !is_intact || !inside(&point) || !next.as_ref().is_none_or(inside) || !ordered || key(&point) > at_most {
             let what = "the index in the footer has changed since it was checked; the entries may be intact";
             return Err(ReadError::Damaged(Damage::new(id, points.at..points.end(), first_index..=last, what)));
         }

@@ -166,10 +166,8 @@ impl<D: Disk> Wal<D> {
 fn points_of(closed: &Closed, last: u64) -> Points {
     let mut points = closed.points.clone();
     points.retain(|point| point.index <= last);
-    match points.first() {
-        Some(first) if points.len() == closed.points.len() && closed.last == last => {
-            Points::InFile(PointsInFile { at: closed.points_at, count: points.len(), first: *first, last })
-        }
+    match PointsInFile::new(closed.points_at, &points, last) {
+        Some(stored) if points.len() == closed.points.len() && closed.last == last => Points::InFile(stored),
         _ => Points::Resident(points),
     }
 }
