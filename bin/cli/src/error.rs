@@ -145,7 +145,8 @@ from_client_error!(ConnectError, AppendError, SubscribeError, StreamError, Reque
 
 /// Converts a failed write to stdout. A broken pipe ends the command silently and successfully.
 pub(crate) fn stdout_failed(error: &io::Error) -> Failure {
-    if error.kind() == io::ErrorKind::BrokenPipe {
+    // A socket is reset if its reader closes it with unread output.
+    if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) {
         return Failure::StdoutClosed;
     }
     Failure::internal(format!("cannot write to stdout: {error}"))

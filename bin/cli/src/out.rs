@@ -80,7 +80,7 @@ impl Out {
     pub(crate) fn flush(&mut self) -> CliResult {
         let delivered = self.delivered.as_deref();
         if let Some(delivered) = delivered {
-            delivered.expect(self.ends.drain(..));
+            delivered.expect(self.buffer.len(), self.ends.drain(..));
         }
 
         let mut rest = self.buffer.as_slice();

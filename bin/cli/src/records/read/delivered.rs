@@ -1,12 +1,11 @@
 //! Tracks which records printed by `graven read --cursor` have reached the program that reads
 //! stdout.
 //!
-//! A record that is still in the pipe is lost if that program dies. So a record counts as delivered
-//! only when all its bytes are written, and the kernel reports that they have left the pipe.
+//! A record that is still in a pipe or socket is lost if that program dies. So a record counts as
+//! delivered only when all its bytes are written, and the kernel reports that they were read.
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::os::unix::fs::FileTypeExt as _;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -15,6 +14,8 @@ use graven_net::lock::lock;
 use tokio::sync::oneshot;
 
 use crate::error::{CliResult, ErrorCode, Failure};
+use crate::out::warn;
+use crate::records::read::backlog::{Backlog, Unread, Writes};
 use crate::records::read::pinned_cursor::PinnedCursor;
 use crate::records::read::topic_cursors::TopicCursors;
 
@@ -26,8 +27,8 @@ const PIPE_BUF: usize = 4096;
 /// and the task that advances the cursor.
 #[derive(Debug)]
 pub(crate) struct Delivered {
-    /// A duplicate of stdout, to query how many bytes are unread. `None` if stdout is not a pipe.
-    pipe: Option<File>,
+    /// `None` if written output counts as delivered.
+    backlog: Option<Backlog>,
     progress: Mutex<Progress>,
 }
 
@@ -35,6 +36,10 @@ pub(crate) struct Delivered {
 struct Progress {
     /// Bytes written to stdout so far.
     written: u64,
+    /// Bytes handed to writes so far.
+    expected: u64,
+    /// Whether stdout's reader is gone, and no further record can count as delivered.
+    is_discarded: bool,
     /// The records that stdout's reader has not consumed yet.
     ends: VecDeque<RecordEnd>,
     /// The offset after the last record that stdout's reader has consumed.
@@ -52,9 +57,14 @@ struct RecordEnd {
 impl Delivered {
     /// Starts tracking `stdout`. `offset` is the offset of the first record to be printed.
     pub(crate) fn new(stdout: &File, offset: u64) -> Delivered {
-        let is_pipe = stdout.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo());
-        let pipe = is_pipe.then(|| stdout.try_clone().ok()).flatten();
-        Delivered { pipe, progress: Mutex::new(Progress { offset, ..Progress::default() }) }
+        let backlog = Backlog::of(stdout).unwrap_or_else(|_| {
+            warn(
+                "cannot tell what the next program has read from this kind of stdout, so the cursor passes records \
+                 once they are written; print into a pipe or a file to avoid that",
+            );
+            None
+        });
+        Delivered { backlog, progress: Mutex::new(Progress { offset, ..Progress::default() }) }
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -65,16 +75,18 @@ impl Delivered {
     /// could hold bytes that were not yet reported to `wrote`, and the progress of stdout's reader
     /// would be underestimated.
     pub(crate) fn write_bytes_max(&self) -> usize {
-        if self.pipe.is_some() { PIPE_BUF } else { usize::MAX }
+        if self.backlog.is_some() { PIPE_BUF } else { usize::MAX }
     }
 
-    /// Registers the records in a buffer that is about to be written. Each item is a record's end
-    /// position in that buffer, and its record offset plus one.
-    pub(crate) fn expect(&self, ends: impl Iterator<Item = (usize, u64)>) {
+    /// Registers the records in a buffer of `bytes` that is about to be written. Each item is a
+    /// record's end position in that buffer, and its record offset plus one.
+    pub(crate) fn expect(&self, bytes: usize, ends: impl Iterator<Item = (usize, u64)>) {
         // Call `offset` for its side effect: it removes delivered records from `ends`, which keeps
         // that queue small.
         self.offset();
         let progress = &mut *self.progress();
+        // After a failed write, `expected` must stay ahead for good.
+        progress.expected += bytes as u64;
         for (end, next_offset) in ends {
             progress.ends.push_back(RecordEnd { position: progress.written + end as u64, next_offset });
         }
@@ -88,9 +100,18 @@ impl Delivered {
     /// to this offset.
     pub(crate) fn offset(&self) -> u64 {
         let mut progress = self.progress();
-        // Bytes consumed are bytes written minus bytes still in the pipe. A concurrent write can
-        // only make this estimate too low, which is safe.
-        let unread = self.pipe.as_ref().map_or(0, |pipe| rustix::io::ioctl_fionread(pipe).unwrap_or(u64::MAX));
+        let writes = if progress.written == progress.expected { Writes::Complete } else { Writes::Incomplete };
+        let unread = match self.backlog.as_ref().map(|backlog| backlog.measure(writes)) {
+            None => 0,
+            Some(Ok(Unread::AtMost(bytes))) if !progress.is_discarded => bytes,
+            Some(Ok(_)) => {
+                progress.is_discarded = true;
+                u64::MAX
+            }
+            Some(Err(_)) => u64::MAX,
+        };
+
+        // A concurrent write can only make this estimate too low, which is safe.
         let consumed = progress.written.saturating_sub(unread);
 
         while let Some(&end) = progress.ends.front()
@@ -102,10 +123,11 @@ impl Delivered {
         progress.offset
     }
 
-    /// Whether the program that reads stdout has consumed all printed records.
+    /// Whether the program that reads stdout has consumed all printed records, or never will.
     pub(crate) fn is_complete(&self) -> bool {
         self.offset();
-        self.progress().ends.is_empty()
+        let progress = self.progress();
+        progress.ends.is_empty() || progress.is_discarded
     }
 }
 

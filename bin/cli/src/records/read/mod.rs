@@ -4,6 +4,7 @@
 //! that time. Then one subscription delivers the records. The output buffer is flushed before each
 //! wait for more records.
 
+mod backlog;
 pub(crate) mod delivered;
 pub(crate) mod pinned_cursor;
 mod printer;
