@@ -24,7 +24,7 @@ use graven_protocol::work::{
     WorkRecord, dropped_during_read,
 };
 use graven_replica::features::streams::table::Stream;
-use graven_replica::features::work::queue::{TRIMMED, WorkQueue};
+use graven_replica::features::work::queue::{TOO_LARGE, TRIMMED, WorkQueue};
 use graven_replica::features::work::table::{Applied, CursorChange, CursorCommand, CursorKey};
 use graven_replica::workers::streams::reader::StreamCursor;
 use graven_replica::{LogOffset, Replica, StreamOffset};
@@ -410,7 +410,7 @@ async fn load(
         );
         left.append(&mut skipped);
         skipped = found.drain(..).map(|record| StreamOffset(record.offset)).collect();
-        error = "too large for a work queue";
+        error = TOO_LARGE;
     }
 
     if !left.is_empty() {

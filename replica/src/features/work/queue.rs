@@ -30,8 +30,10 @@ const DELAY_MS_MAX: u64 = 3_600_000;
 pub(crate) const DELIVERY_BYTES: usize = 96 + 2 * WORK_TEXT_BYTES_MAX;
 /// The error text for a record that was trimmed from its stream before a worker acknowledged it.
 pub const TRIMMED: &str = "trimmed before it was handled";
+/// The error text for a record that does not fit into the reply to a worker.
+pub const TOO_LARGE: &str = "too large for a work queue";
 /// The error text for a record whose lease expired before the worker reported a result.
-const LEASE_ENDED: &str = "the lease ended";
+pub const LEASE_ENDED: &str = "the lease ended";
 /// The error text of a record that waits to be retried alone. Its lease expired on the final
 /// allowed attempt, possibly because of another record. The queue recognises this state by
 /// comparing the error text.

@@ -1,5 +1,6 @@
 //! `graven work`: runs a command for each record of a work queue.
 
+mod given_up;
 mod output;
 
 use std::cell::Cell;
@@ -30,11 +31,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::watch;
 
+use self::given_up::{GivenUp, await_moves, check_none_too_large};
 use self::output::{NotStored, Output};
 use crate::context::{self, Signals};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::guard::{GuardedCommands, end_groups};
-use crate::out::note;
+use crate::out::{note, warn};
 use crate::records::cursors::{start_of, topic};
 use crate::{Global, guard};
 
@@ -130,6 +132,8 @@ const GRACE: Duration = Duration::from_secs(5);
 const FULL_NOTE_EVERY: Duration = Duration::from_secs(60);
 /// How often a worker checks whether a stream's work queue is full.
 const FULL_CHECK_EVERY: Duration = Duration::from_secs(10);
+/// How long a worker that was told to stop may look for new dead letters.
+const LAST_CHECK: Duration = Duration::from_secs(1);
 
 /// State shared by all workers of this process. Each worker runs one user command at a time.
 struct Shared<'a> {
@@ -238,8 +242,26 @@ impl Work {
         if self.topic.is_some() { format!("{offset} of partition {partition}") } else { offset.to_string() }
     }
 
-    /// Creates the cursor if needed, and runs `--at-once` workers until they end.
+    /// Runs the workers, and warns of the records that the queue gives up on by itself.
     async fn serve(&self, client: &Client, shared: &Shared<'_>) -> CliResult {
+        let mut given_up = GivenUp::new(self, client);
+        let result = tokio::select! {
+            result = self.run_workers(client, shared).boxed_local() => result,
+            never = given_up.watch().boxed_local() => never,
+        };
+
+        let last_check = given_up.check().boxed_local();
+        if result.is_err() || *shared.stop.borrow() {
+            // Best effort, because an outage must not delay the exit.
+            let _ = tokio::time::timeout(LAST_CHECK, last_check).await;
+        } else if last_check.await.is_err() {
+            warn("cannot check whether the queue has given up on records; see `graven cursor info`");
+        }
+        result
+    }
+
+    /// Creates the cursor if needed, and runs `--at-once` workers until they end.
+    async fn run_workers(&self, client: &Client, shared: &Shared<'_>) -> CliResult {
         let Shared { global, stop, .. } = shared;
         let options = self.options();
         // If one worker fails, tell the others to stop once their current command has finished.
@@ -390,7 +412,7 @@ impl Work {
             }
             let failed = self.redrive_partition(partition, &letters, shared).await?;
             if failed == 0 {
-                held = held.and(self.check_none_left(&letters).await);
+                held = held.and(self.check_none_left(client, &letters, shared.global).await);
             } else {
                 count += failed;
                 kept.push(letters.name().to_owned());
@@ -442,9 +464,12 @@ impl Work {
         Ok(count)
     }
 
-    /// Fails if records in `STREAM/failed` remain unprocessed because another
-    /// `graven work --failed` has leased them.
-    async fn check_none_left(&self, letters: &NamedStream) -> CliResult {
+    /// Fails if records in `STREAM/failed` remain unprocessed because they are too large, or because
+    /// another `graven work --failed` has leased them.
+    async fn check_none_left(&self, client: &Client, letters: &NamedStream, global: &Global) -> CliResult {
+        await_moves(letters, &self.cursor, global.timeout).await?;
+        check_none_too_large(client, letters, &self.cursor).await?;
+
         let unfinished = letters.cursor(&self.cursor).info().await?.map(|info| info.unfinished).unwrap_or_default();
         let Some(last) = unfinished.iter().max_by_key(|letter| letter.until) else { return Ok(()) };
         let count = unfinished.len();
