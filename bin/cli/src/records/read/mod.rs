@@ -36,7 +36,7 @@ use self::topic_cursors::TopicCursors;
 use crate::Global;
 use crate::context::{self, Signals};
 use crate::error::{CliResult, ErrorCode, Failure};
-use crate::out::{self, ClosedWatch, Out, note};
+use crate::out::{self, ClosedWatch, Out, note, warn};
 use crate::records::cursors::{AnyCursor, start_of};
 
 /// Read records, and follow new ones
@@ -339,7 +339,7 @@ async fn follow(
     if let Some(tombstones_end) = subscription.tombstones_end() {
         check_compacted_start(args, printer.next, tombstones_end, global)?;
         if let Some(topic) = args.topic.as_ref().filter(|_| tombstones_end > 0) {
-            check_compacted_cursors(client, args, topic, &offsets, global).await?;
+            check_compacted_cursors(client, args, topic, &offsets).await?;
         }
     }
     if let From::Time(_) = args.from {
@@ -349,7 +349,7 @@ async fn follow(
     if !args.follow {
         stream(&mut subscription, printer, fixed_end, Some(global.timeout), watch, global).await?;
         if args.until.is_some() && subscription.tombstones_end().is_some() {
-            source.note_replaced_beyond(fixed_end.unwrap_or(u64::MAX).min(printer.next), global).await;
+            source.warn_replaced_beyond(fixed_end.unwrap_or(u64::MAX).min(printer.next)).await;
         }
         return Ok(());
     }
@@ -407,35 +407,26 @@ fn check_compacted_start(args: &Read, from: u64, tombstones_end: u64, global: &G
     if args.from == From::Start || from == 0 || from >= tombstones_end {
         return Ok(());
     }
-    report_missed_tombstones(args, tombstones_end, global)
+    report_missed_tombstones(args, tombstones_end)
 }
 
 /// Like [`check_compacted_start`], for a read that begins at one offset in each partition.
-async fn check_compacted_cursors(
-    client: &Client,
-    args: &Read,
-    topic: &str,
-    offsets: &[u64],
-    global: &Global,
-) -> CliResult {
+async fn check_compacted_cursors(client: &Client, args: &Read, topic: &str, offsets: &[u64]) -> CliResult {
     for (number, &offset) in (0..).zip(offsets).filter(|(_, offset)| **offset > 0) {
         let question = DescribeCompacted::Stream(partition_name(topic, number));
         let Compacted { tombstones_end, .. } = client.run(&question).await?.unwrap_or_default();
         if offset < tombstones_end {
-            return report_missed_tombstones(args, tombstones_end, global);
+            return report_missed_tombstones(args, tombstones_end);
         }
     }
     Ok(())
 }
 
-fn report_missed_tombstones(args: &Read, tombstones_end: u64, global: &Global) -> CliResult {
+fn report_missed_tombstones(args: &Read, tombstones_end: u64) -> CliResult {
     if args.strict {
         return Err(Compacted { end: 0, tombstones_end }.missed_tombstone().into());
     }
-    note(
-        global,
-        format_args!("tombstones before offset {tombstones_end} are compacted away, so deletions may be missing"),
-    );
+    warn(format_args!("tombstones before offset {tombstones_end} are compacted away, so deletions may be missing"));
     Ok(())
 }
 
@@ -567,7 +558,7 @@ async fn stream(
                     if !matches!(item, None | Some(Ok(Item::Records(_)))) {
                         stall.check(printer.next, patience, &line)?;
                     }
-                    note(global, line);
+                    report_notice(global, &line);
                 }
                 item
             }
@@ -587,7 +578,7 @@ async fn stream(
         match item {
             None => {
                 for line in subscription.take_notices() {
-                    note(global, line);
+                    report_notice(global, &line);
                 }
                 return Ok(());
             }
@@ -623,6 +614,12 @@ async fn stream(
         }
     }
     Ok(())
+}
+
+/// Prints a notice of the subscription. `--quiet` hides those of reconnections, but not the one of
+/// a replay whose end no leader has confirmed.
+fn report_notice(global: &Global, notice: &str) {
+    if notice.ends_with("keys may be missing") { warn(notice) } else { note(global, notice) }
 }
 
 async fn wait<T>(

@@ -16,7 +16,7 @@ use graven_protocol::topics::partition_name;
 use super::{Read, subscribe, wait};
 use crate::Global;
 use crate::error::{CliResult, ErrorCode, Failure};
-use crate::out::note;
+use crate::out::{note, warn};
 use crate::records::cursors::topic::note_other_partitions;
 
 /// The log, stream or set of streams to read, as it was when the command began.
@@ -128,7 +128,7 @@ impl<'a> Source<'a> {
 
     /// Warns if compaction has advanced past the offset `end`, where the read stopped. Records that
     /// the read should have returned may then have been removed. Best effort.
-    pub(super) async fn note_replaced_beyond(&self, end: u64, global: &Global) {
+    pub(super) async fn warn_replaced_beyond(&self, end: u64) {
         let Read { stream, topic, prefix, .. } = self.args;
         let question = match (stream, topic, prefix) {
             (Some(name), ..) => DescribeCompacted::Stream(name.clone()),
@@ -144,7 +144,7 @@ impl<'a> Source<'a> {
         if let Ok(Some(compacted)) = reply
             && compacted.end > end
         {
-            note(global, "compaction has passed --until, so keys that have later values may be missing");
+            warn("compaction has passed --until, so keys that have later values may be missing");
         }
     }
 
