@@ -12,9 +12,9 @@
 //!
 //! That takes seconds. A second task therefore watches this node's own disk: see [`hangs_alone`].
 //!
-//! A client that reconnects during the same outage has found no better node. If another member has
-//! more records, such a client may stay for [`RECONNECT_GRACE`]. Without a majority, it may stay
-//! until the outage ends. This keeps clients from switching between nodes endlessly.
+//! A client that reconnects during an outage may have found no better node, so it may stay for
+//! [`RECONNECT_GRACE`]. This keeps clients from switching between nodes in a busy loop. The stay is
+//! always limited, because the client may not have tried the other nodes, or may reach them again.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -37,8 +37,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 const CHECK_DISK_EVERY: Duration = Duration::from_millis(200);
 /// A disk counts as stalled once a write has waited this long.
 const STALLED_MS: u64 = 500;
-/// How long a lagging node keeps serving a subscriber that reconnected after the node had
-/// disconnected it. Such a client has found no better node.
+/// How long a node keeps serving a subscriber that reconnected while the node was lagging or
+/// isolated.
 const RECONNECT_GRACE: Duration = Duration::from_secs(15);
 
 /// Starts the tasks that check for lag. They end with the node.
@@ -184,8 +184,7 @@ impl Client {
         }
         let came_back = self.came_back_in == Some(checked.outage);
         match checked.lag {
-            Lag::Behind if came_back => Some(self.began + RECONNECT_GRACE),
-            Lag::Isolated if came_back => None,
+            Lag::Behind | Lag::Isolated if came_back => Some(self.began + RECONNECT_GRACE),
             Lag::Behind | Lag::Isolated => Some(self.began),
             Lag::None => None,
         }
