@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Bound::{Excluded, Included};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use graven_frame::{Frame, FrameError};
 use graven_net::lock::lock;
@@ -81,7 +81,8 @@ pub(crate) struct Tail {
     source: SourceKey,
     id: Arc<u64>,
     /// The batches that the reader's last frames came from; empty if it read those frames itself.
-    taken: Vec<Arc<Batch>>,
+    /// The references are weak, so that a stalled reader keeps no evicted batch in memory.
+    taken: Vec<Weak<Batch>>,
 }
 
 impl Tails {
@@ -120,9 +121,10 @@ impl Tail {
 
     /// Returns about `max_bytes` of the frames from the offset `next` on, and the batch that they
     /// end with. `None` if the tail lacks the next record.
-    pub(crate) fn take(&mut self, mut next: u64, max_bytes: usize) -> Option<(Vec<Frame>, &Batch)> {
+    pub(crate) fn take(&mut self, mut next: u64, max_bytes: usize) -> Option<(Vec<Frame>, Arc<Batch>)> {
         let mut frames = Vec::new();
         let mut bytes = 0;
+        let mut last = None;
         for batch in lock(&self.all.0).after(*self.id, next) {
             if batch.from > next || bytes >= max_bytes {
                 break;
@@ -132,16 +134,18 @@ impl Tail {
                 frames.push(frame.clone());
             }
             next = batch.to;
-            self.taken.push(Arc::clone(batch));
+            self.taken.push(Arc::downgrade(batch));
+            last = Some(Arc::clone(batch));
         }
 
         if frames.is_empty() {
             self.release();
+            return None;
         }
-        Some((frames, self.taken.last()?))
+        Some((frames, last?))
     }
 
-    /// Releases the batches of the last [`Tail::take`]. Call it before each read.
+    /// Forgets the batches of the last [`Tail::take`]. Call it before each read.
     pub(crate) fn release(&mut self) {
         self.taken.clear();
     }
@@ -164,8 +168,9 @@ impl Tail {
     /// The text of the last [`Tail::take`], from the offset `next` on. `encode` runs once for each
     /// batch, for all readers. `None` if this reader must encode its frames itself.
     pub(crate) fn text(&self, mut next: u64, selection: &Selection, encode: &Encode<'_>) -> Option<Vec<u8>> {
+        let batches: Vec<Arc<Batch>> = self.taken.iter().map(Weak::upgrade).collect::<Option<_>>()?;
         let mut parts = Vec::new();
-        for batch in &self.taken {
+        for batch in &batches {
             if batch.frames.first()?.header().base_offset < next {
                 return None;
             }

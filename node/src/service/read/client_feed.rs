@@ -159,7 +159,7 @@ async fn read(
     }
     let mut tail = tail.filter(|tail| tail.is_shared() && feed.is_following());
     if let Some((frames, last)) = tail.as_mut().and_then(|tail| tail.take(feed.next_offset(), max_bytes)) {
-        feed.pass(last);
+        feed.pass(&last);
         return Ok(Some(FeedItem::Frames(frames)));
     }
 
