@@ -47,17 +47,17 @@ pub(crate) async fn report(client: &Client) -> Result<(), Box<dyn std::error::Er
     let mut bytes = 0;
     while let Some(item) = items.next().await {
         match item? {
-            Item::Records(batch) => {
-                // A record has `offset`, `timestamp`, `meta` and `payload`.
-                bytes += batch.iter().map(|record| record.payload.len()).sum::<usize>();
-                // Advance after the work is done: a program that is killed before sees these
-                // records again.
-                cursor.advance(batch.last() + 1).await?;
-            }
+            // A record has `offset`, `timestamp`, `meta` and `payload`.
+            Item::Records(batch) => bytes += batch.iter().map(|record| record.payload.len()).sum::<usize>(),
             Item::Trimmed { from, to } => println!("offsets {from} to {to} were trimmed"),
-            _ => {}
+            Item::StreamTrimmed { stream, to } => println!("{stream} was trimmed below its offset {to}"),
+            _ => {} // Heartbeats.
         }
     }
+
+    // Advance after the work is done: a program that is killed before sees these records again.
+    // A move waits for a commit, so do not make one for each batch.
+    cursor.advance(ack.last + 1).await?;
     println!("{bytes} bytes in new records");
     Ok(())
 }

@@ -1,13 +1,15 @@
 //! The program of `docs/use/consumers.md`. It trims the log.
 
 use std::error::Error;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use graven::{Client, ClientConfig, Item, Start, SubscribeOptions};
 use tokio::io::AsyncReadExt;
 
 const SNAPSHOT: &str = "total";
 const RECORDS_PER_SNAPSHOT: u64 = 1000;
+/// A move of the cursor waits for a commit. With one for each batch, a consumer falls behind.
+const MOVE_EVERY: Duration = Duration::from_millis(250);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -35,17 +37,28 @@ async fn follow(config: &ClientConfig, instance: &str) -> Result<(), Box<dyn Err
     // Dropped and compacted streams leave gaps in the log, which no snapshot replaces.
     options.skip_gaps = true;
     let mut items = client.subscribe_with(options).await?;
+    let mut next = saved;
+    let mut cursor_offset = saved;
+    let mut moved = Instant::now();
 
     while let Some(item) = items.next().await {
-        let batch = match item? {
-            Item::Records(batch) => batch,
-            Item::Trimmed { to, .. } => return Err(format!("the records below {to} are trimmed").into()),
-            _ => continue,
-        };
-        total += batch.iter().map(|record| record.payload.len()).sum::<usize>();
-        let next = batch.last() + 1;
-        client.cursor(instance).advance(next).await?;
-        println!("{total} bytes below offset {next}");
+        match item? {
+            Item::Records(batch) => {
+                total += batch.iter().map(|record| record.payload.len()).sum::<usize>();
+                next = batch.last() + 1;
+                println!("{total} bytes below offset {next}");
+            }
+            Item::Trimmed { to, .. } | Item::StreamTrimmed { to, .. } => {
+                return Err(format!("the records below {to} are trimmed").into());
+            }
+            // A heartbeat comes every second, so the cursor also reaches the last batch.
+            _ => {}
+        }
+
+        if next > cursor_offset && moved.elapsed() >= MOVE_EVERY {
+            cursor_offset = client.cursor(instance).advance(next).await?;
+            moved = Instant::now();
+        }
 
         if next - saved >= RECORDS_PER_SNAPSHOT {
             if let Err(error) = client.put_snapshot(SNAPSHOT, next, total.to_string().as_bytes()).await {

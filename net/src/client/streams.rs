@@ -550,6 +550,9 @@ impl NamedStream {
     /// record. If no leader answers within 3 seconds, the stream's name is resolved from one node's
     /// local state instead.
     ///
+    /// If a trim deletes records that were not delivered yet, the subscription reports that as
+    /// [`Item::Trimmed`](crate::client::Item::Trimmed), and goes on.
+    ///
     /// # Errors
     /// As [`Client::subscribe`]; `not_found`.
     pub async fn subscribe(&self, start: Start) -> Result<Subscription, SubscribeError> {

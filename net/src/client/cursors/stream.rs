@@ -47,12 +47,17 @@ impl StreamCursor {
     /// Moves the cursor forward to `offset`, or creates it there. Returns the cursor's offset,
     /// which may be higher than `offset`. Safe to repeat. Fails with `out_of_range` beyond the end
     /// of the stream.
+    ///
+    /// The stream is found by its name. If it was dropped and created again since the records were
+    /// read, the call moves the new stream's cursor, past records that nobody has read. Stop a
+    /// stream's consumers before you create it again.
     pub async fn advance(&self, offset: u64) -> Result<u64, RequestError> {
         Ok(self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: None }).await?.0)
     }
 
     /// Moves the cursor from `expected` forward to `offset`. Safe to repeat. Fails with `conflict`
-    /// if another caller has moved the cursor.
+    /// if another caller has moved the cursor. Like [`StreamCursor::advance`], it finds the stream
+    /// by its name.
     pub async fn advance_from(&self, expected: u64, offset: u64) -> Result<(), RequestError> {
         self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: Some(expected) }).await?;
         Ok(())

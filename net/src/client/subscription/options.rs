@@ -18,7 +18,8 @@ pub struct SubscribeOptions {
     /// The subscription ends before the record with this offset. `None` follows the log forever.
     pub until: Option<u64>,
     /// Accept a start at a trimmed offset, which is otherwise an error. Records that are trimmed
-    /// during the subscription are always reported as [`Item::Trimmed`].
+    /// during the subscription are always reported: as [`Item::Trimmed`], or for a topic or a
+    /// prefix as [`Item::StreamTrimmed`].
     pub skip_trimmed: bool,
     /// Compaction leaves gaps in a stream, and trimming a single stream leaves gaps in the log. If
     /// this is set, such gaps are reported as [`Item::Progress`] instead of [`Item::Trimmed`].

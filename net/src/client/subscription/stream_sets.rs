@@ -15,13 +15,23 @@ impl Client {
     /// [`RecordsIter::stream_offset`](crate::client::RecordsIter::stream_offset) tell a record's
     /// partition and its offset there.
     ///
+    /// If a trim deletes records that were not delivered yet, the subscription reports that as
+    /// [`Item::StreamTrimmed`](crate::client::Item::StreamTrimmed), and goes on. A program that
+    /// ignores this item misses the loss.
+    ///
     /// ```no_run
     /// # use graven_net::client::{Client, Item, Start, SubscribeOptions};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let options = SubscribeOptions::new(Start::Beginning);
     /// let mut items = client.subscribe_topic("orders", options).await?;
     /// while let Some(item) = items.next().await {
-    ///     let Item::Records(records) = item? else { continue };
+    ///     let records = match item? {
+    ///         Item::Records(records) => records,
+    ///         Item::Trimmed { .. } | Item::StreamTrimmed { .. } => {
+    ///             return Err("unread records were trimmed".into());
+    ///         }
+    ///         _ => continue, // Heartbeats.
+    ///     };
     ///     let mut records = records.iter();
     ///     while let Some(record) = records.next() {
     ///         println!("{:?}: {:?}", records.stream(), record.payload);
