@@ -14,8 +14,8 @@ use super::{Client, unexpected};
 /// A cursor is as durable as the log. It does not prevent trims, and a trim does not move it. A
 /// subscription that starts at a trimmed offset ends with `trimmed`, or begins with
 /// [`Item::Trimmed`](super::Item::Trimmed). A consumer that advances its cursor after it has
-/// processed a record sees each record at least once. Each move waits for a commit, so a consumer of
-/// a busy log should move its cursor only a few times a second.
+/// processed a record sees each record at least once. Each move waits for a commit, so a consumer
+/// of a busy log should move its cursor only a few times a second.
 ///
 /// ```no_run
 /// # use graven_net::client::{Client, Item, Start};

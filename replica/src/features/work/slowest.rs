@@ -27,7 +27,7 @@ use crate::shares::Submitter;
 pub(crate) struct Slowest<'a> {
     streams: &'a Streams,
     cursors: &'a StreamCursors,
-    /// For each topic, the names of the consumer groups whose members subscribe to it. Built lazily.
+    /// For each topic, the consumer groups whose members subscribe to it. Built lazily.
     subscribers: OnceCell<HashMap<String, BTreeSet<&'a str>>>,
     /// A cache of [`Slowest::committers_of`], by topic.
     committers: RefCell<HashMap<String, BTreeSet<&'a str>>>,

@@ -3,11 +3,11 @@
 //! | stdout | measured by |
 //! |---|---|
 //! | a pipe | `FIONREAD` |
-//! | a pipe of macOS, where `FIONREAD` of the writing end is always 0 | the size that `fstat` gives |
+//! | a pipe of macOS, whose writing end has no `FIONREAD` | the size that `fstat` gives |
 //! | a Unix socket of Linux, such as a "pipe" of Node.js | the kernel's socket diagnostics |
 //! | any other socket; a named pipe of macOS | nothing |
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 
@@ -26,6 +26,26 @@ enum Kind {
     MacPipe,
     #[cfg(target_os = "linux")]
     Socket(diagnostics::SendQueue),
+}
+
+impl Kind {
+    fn of_pipe(metadata: &Metadata) -> io::Result<Kind> {
+        if !cfg!(target_os = "macos") {
+            return Ok(Kind::Pipe);
+        }
+        // Only a named pipe belongs to a device.
+        if metadata.dev() == 0 { Ok(Kind::MacPipe) } else { Err(io::ErrorKind::Unsupported.into()) }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn of_socket(metadata: &Metadata) -> io::Result<Kind> {
+        diagnostics::SendQueue::open(metadata.ino()).map(Kind::Socket)
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn of_socket(_: &Metadata) -> io::Result<Kind> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// The result of a measurement.
@@ -57,14 +77,7 @@ impl Backlog {
             return Ok(None);
         }
 
-        let kind = match file_type.is_fifo() {
-            true if !cfg!(target_os = "macos") => Kind::Pipe,
-            // Only a named pipe belongs to a device.
-            true if metadata.dev() == 0 => Kind::MacPipe,
-            #[cfg(target_os = "linux")]
-            false => Kind::Socket(diagnostics::SendQueue::open(metadata.ino())?),
-            _ => return Err(io::ErrorKind::Unsupported.into()),
-        };
+        let kind = if file_type.is_fifo() { Kind::of_pipe(&metadata)? } else { Kind::of_socket(&metadata)? };
         Ok(Some(Backlog { stdout: stdout.try_clone()?, kind }))
     }
 
@@ -102,8 +115,8 @@ impl Backlog {
     }
 }
 
-/// The send queue of a Unix socket, from `sock_diag(7)`. The ioctl `SIOCOUTQ` gives the same number,
-/// but needs unsafe code.
+/// The send queue of a Unix socket, from `sock_diag(7)`. The ioctl `SIOCOUTQ` gives the same
+/// number, but needs unsafe code.
 #[cfg(target_os = "linux")]
 mod diagnostics {
     use std::io;

@@ -101,15 +101,9 @@ impl Delivered {
     pub(crate) fn offset(&self) -> u64 {
         let mut progress = self.progress();
         let writes = if progress.written == progress.expected { Writes::Complete } else { Writes::Incomplete };
-        let unread = match self.backlog.as_ref().map(|backlog| backlog.measure(writes)) {
-            None => 0,
-            Some(Ok(Unread::AtMost(bytes))) if !progress.is_discarded => bytes,
-            Some(Ok(_)) => {
-                progress.is_discarded = true;
-                u64::MAX
-            }
-            Some(Err(_)) => u64::MAX,
-        };
+        let measured = self.backlog.as_ref().map_or(Ok(Unread::AtMost(0)), |backlog| backlog.measure(writes));
+        progress.is_discarded = matches!(measured, Ok(Unread::Discarded));
+        let Ok(Unread::AtMost(unread)) = measured else { return progress.offset };
 
         // A concurrent write can only make this estimate too low, which is safe.
         let consumed = progress.written.saturating_sub(unread);

@@ -148,7 +148,7 @@ pub(super) async fn await_moves(stream: &NamedStream, cursor: &str, patience: Du
     }
 }
 
-/// Passes each dead letter from `start` to the present end to `visit`, with its offset in `letters`.
+/// Passes each dead letter from `start` to the present end to `visit`, with the letter's offset.
 async fn read_letters(letters: &NamedStream, start: Start, mut visit: impl FnMut(u64, Letter)) -> CliResult {
     let Some(info) = letters.info().await? else { return Ok(()) };
     let mut options = SubscribeOptions::new(start);

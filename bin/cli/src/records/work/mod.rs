@@ -464,8 +464,8 @@ impl Work {
         Ok(count)
     }
 
-    /// Fails if records in `STREAM/failed` remain unprocessed because they are too large, or because
-    /// another `graven work --failed` has leased them.
+    /// Fails if records in `STREAM/failed` remain unprocessed because they are too large, or
+    /// because another `graven work --failed` has leased them.
     async fn check_none_left(&self, client: &Client, letters: &NamedStream, global: &Global) -> CliResult {
         await_moves(letters, &self.cursor, global.timeout).await?;
         check_none_too_large(client, letters, &self.cursor).await?;
