@@ -8,10 +8,16 @@
 //! let ack = client.append(["hello", "world"]).await?;
 //! let mut stream = client.subscribe(Start::Offset(ack.first)).await?;
 //! while let Some(item) = stream.next().await {
-//!     if let Item::Records(batch) = item? {
-//!         for record in batch.iter() {
-//!             println!("{} {:?}", record.offset, record.payload);
+//!     match item? {
+//!         Item::Records(batch) => {
+//!             for record in batch.iter() {
+//!                 println!("{} {:?}", record.offset, record.payload);
+//!             }
 //!         }
+//!         Item::Trimmed { .. } | Item::StreamTrimmed { .. } => {
+//!             return Err("unread records were trimmed".into());
+//!         }
+//!         _ => {} // Heartbeats.
 //!     }
 //! }
 //! # Ok(())
