@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use graven::{Client, If, Start};
 use rand::RngExt;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Stage, TIMEOUT};
 
@@ -26,11 +26,11 @@ pub(super) async fn run(stage: &mut Stage) {
 
     let give_up_and_make_room = async {
         let began = Instant::now();
-        let wait = async |call| match subscribe_or_watch(&hasty, call).await {
-            Err(_) if began.elapsed() >= short => {}
+        let wait = async |call| match timeout(short + TIMEOUT, subscribe_or_watch(&hasty, call)).await {
+            Ok(Err(_)) if began.elapsed() >= short => {}
             answer => {
                 let example = format!("{answer:?} after {:.1?} of {short:.1?}", began.elapsed());
-                stage.findings.add(format!("{call:?} at a full node has not waited for its timeout"), example);
+                stage.findings.add(format!("{call:?} at a full node has not failed at its timeout"), example);
             }
         };
         tokio::join!(wait(Call::Subscribe), wait(Call::Watch));
