@@ -8,12 +8,12 @@ use base64::engine::general_purpose::STANDARD;
 use graven_net::client::{Change, KeyChange, LockHolder};
 use graven_net::text_file;
 use graven_net::tls::UnixTime;
+pub use graven_protocol::positions::RecordId;
 use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::record_meta::RecordMeta;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{StreamAttributes, StreamInfo};
 use graven_protocol::work::{CursorInfo, WorkRecord};
-use graven_protocol::{ErrorCode, Failure};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -186,57 +186,6 @@ impl JsonMeta<'_> {
 
     fn new(bytes: &[u8], preview: Preview) -> JsonMeta<'_> {
         preview.encode(bytes).map_or_else(|base64| JsonMeta::Bytes { base64 }, JsonMeta::Text)
-    }
-}
-
-/// A record's id, written `OFFSET-TIMESTAMP`. The timestamp is included because offsets are reused
-/// after a stream is dropped or a backup is restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RecordId {
-    /// A log offset or a stream offset, depending on what is read.
-    pub offset: u64,
-    pub(crate) timestamp: u64,
-}
-
-impl RecordId {
-    pub fn parse(text: &str) -> Result<RecordId, String> {
-        let numbers = text.split_once('-').and_then(|(offset, time)| offset.parse().ok().zip(time.parse().ok()));
-        let (offset, timestamp) =
-            numbers.ok_or_else(|| format!("{text:?} is not the id of a record: OFFSET-TIMESTAMP"))?;
-        Ok(RecordId { offset, timestamp })
-    }
-
-    /// The time of the record's append, in milliseconds since 1970.
-    pub fn timestamp(self) -> u64 {
-        self.timestamp
-    }
-
-    /// Fails unless this id still refers to the same record. `timestamp` is the timestamp of the
-    /// record that is now at the id's offset, or `None` if no record is there.
-    pub fn check(self, timestamp: Option<u64>) -> Result<(), Failure> {
-        if timestamp == Some(self.timestamp) {
-            return Ok(());
-        }
-        Err(self.gone())
-    }
-
-    /// The error for a reader that resumes after this record id, when the log or stream does not
-    /// have that record.
-    pub(crate) fn gone(self) -> Failure {
-        let message = format!("the record {self} no longer exists: its stream was dropped or restored since");
-        Failure::refused(ErrorCode::Conflict, message)
-    }
-}
-
-impl std::fmt::Display for RecordId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{}", self.offset, self.timestamp)
-    }
-}
-
-impl Serialize for RecordId {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
     }
 }
 

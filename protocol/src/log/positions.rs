@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Role;
 use crate::operation::{Operation, Semantics};
 use crate::stream_sets::StreamSet;
+use crate::{ErrorCode, Failure};
 
 /// What a reader reads from: the whole log, one stream, or a set of streams.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,4 +36,53 @@ impl Operation for CheckPosition {
     const ROLE: Role = Role::Read;
     const SEMANTICS: Semantics = Semantics::Read;
     type Reply = ();
+}
+
+/// A record's id, written `OFFSET-TIMESTAMP`. The timestamp is included because offsets are reused
+/// after a stream is dropped or a backup is restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct RecordId {
+    /// A log offset or a stream offset, depending on what is read.
+    pub offset: u64,
+    /// The time of the record's append, in milliseconds since 1970.
+    pub timestamp: u64,
+}
+
+impl RecordId {
+    /// Parses the text of an id. The error is a sentence for the user.
+    pub fn parse(text: &str) -> Result<RecordId, String> {
+        let numbers = text.split_once('-').and_then(|(offset, time)| offset.parse().ok().zip(time.parse().ok()));
+        let (offset, timestamp) =
+            numbers.ok_or_else(|| format!("{text:?} is not the id of a record: OFFSET-TIMESTAMP"))?;
+        Ok(RecordId { offset, timestamp })
+    }
+
+    /// Fails unless this id still refers to the same record. `timestamp` is the timestamp of the
+    /// record that is now at the id's offset, or `None` if no record is there.
+    pub fn check(self, timestamp: Option<u64>) -> Result<(), Failure> {
+        if timestamp == Some(self.timestamp) {
+            return Ok(());
+        }
+        Err(self.gone())
+    }
+
+    /// The error for a reader that resumes after this record id, when the log or stream does not
+    /// have that record.
+    #[must_use]
+    pub fn gone(self) -> Failure {
+        let message = format!("the record {self} no longer exists: its stream was dropped or restored since");
+        Failure::refused(ErrorCode::Conflict, message)
+    }
+}
+
+impl std::fmt::Display for RecordId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{}", self.offset, self.timestamp)
+    }
+}
+
+impl Serialize for RecordId {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
 }

@@ -222,20 +222,20 @@ impl Read<'_> {
     async fn has_had(&self, id: RecordId, feed: &OwnFeed) -> Result<bool, Failure> {
         let has_offset = |entry: &Header| (entry.base_offset..entry.next_offset()).contains(&id.offset);
         if let Some(entry) = self.find(StreamStart::Offset(id.offset), id.offset, has_offset).await? {
-            return Ok(entry.timestamp_ms == id.timestamp());
+            return Ok(entry.timestamp_ms == id.timestamp);
         }
 
         // The record `id` is gone. Reject the position if a record with a later timestamp has the
         // same or a lower offset. That can happen after a restore, and the reader would skip it.
-        let newer_ms = id.timestamp().saturating_add(1);
+        let newer_ms = id.timestamp.saturating_add(1);
         let is_newer = |entry: &Header| entry.base_offset <= id.offset && entry.timestamp_ms >= newer_ms;
         if self.find(StreamStart::Time(newer_ms), id.offset, is_newer).await?.is_some() {
             return Ok(false);
         }
 
         match feed {
-            OwnFeed::Set(feed) => feed.may_have_had(LogOffset(id.offset), id.timestamp()).await,
-            OwnFeed::Stream(feed) => Ok(feed.may_have_had(StreamOffset(id.offset), id.timestamp())),
+            OwnFeed::Set(feed) => feed.may_have_had(LogOffset(id.offset), id.timestamp).await,
+            OwnFeed::Stream(feed) => Ok(feed.may_have_had(StreamOffset(id.offset), id.timestamp)),
             OwnFeed::Log(_) => Ok(true),
         }
     }

@@ -183,7 +183,7 @@ impl<'a> Source<'a> {
             (None, None) => ReadSource::Log,
         };
 
-        let check = CheckPosition { source, offset: id.offset, timestamp_ms: id.timestamp() };
+        let check = CheckPosition { source, offset: id.offset, timestamp_ms: id.timestamp };
         let checked = match &self.node {
             Some(node) => self.client.run_at(node, &check).await,
             None => self.client.run(&check).await,
@@ -223,14 +223,14 @@ impl<'a> Source<'a> {
     /// the id. A restore can cause that, because offsets are then used again. The read would skip
     /// such a record.
     async fn check_skipped(&self, id: RecordId, global: &Global) -> CliResult {
-        let mut options = SubscribeOptions::new(Start::Time(id.timestamp().saturating_add(1)));
+        let mut options = SubscribeOptions::new(Start::Time(id.timestamp.saturating_add(1)));
         options.until = Some(id.offset + 1);
         options.skip_trimmed = true;
 
         let mut subscription = self.subscribe(options, Vec::new(), global).await?;
         while let Some(item) = wait(subscription.next(), Some(global.timeout), None).await?.transpose()? {
             if let Item::Records(records) = item
-                && records.iter().any(|record| record.offset <= id.offset && record.timestamp > id.timestamp())
+                && records.iter().any(|record| record.offset <= id.offset && record.timestamp > id.timestamp)
             {
                 return Ok(id.check(None)?);
             }
