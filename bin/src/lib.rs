@@ -4,7 +4,7 @@
 //! memory-mapped segments, and hand the committed records to clients that follow the stream. There
 //! are three ways to use this crate:
 //!
-//! - [`Client`] appends to a cluster and follows its records (feature `client`);
+//! - [`Client`] appends to a cluster, and its [`Consumer`]s follow the records (feature `client`);
 //! - [`Node`] embeds a node with a state machine of your own (feature `embed`, or `node` with the
 //!   HTTP port);
 //! - the `graven` command (feature `cli`, the default).
@@ -14,23 +14,14 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use graven::{Client, ClientConfig, Item, Start};
+//! use graven::{Client, ClientConfig};
 //!
 //! let client = Client::connect(ClientConfig::load("graven-dev/client.toml")?).await?;
-//! let ack = client.append(["hello", "world"]).await?;
-//! let mut stream = client.subscribe(Start::Offset(ack.first)).await?;
-//! while let Some(item) = stream.next().await {
-//!     match item? {
-//!         Item::Records(batch) => {
-//!             for record in batch.iter() {
-//!                 println!("{} {:?}", record.offset, record.payload);
-//!             }
-//!         }
-//!         Item::Trimmed { .. } | Item::StreamTrimmed { .. } => {
-//!             return Err("unread records were trimmed".into());
-//!         }
-//!         _ => {} // Heartbeats.
-//!     }
+//! client.stream("orders").append(["books", "shoes"]).await?;
+//!
+//! let mut orders = client.stream("orders").consumer().cursor("billing").await?;
+//! while let Some(record) = orders.next().await? {
+//!     println!("{} {:?}", record.offset, record.payload);
 //! }
 //! # Ok(())
 //! # }

@@ -97,7 +97,8 @@ fn run_example() {
 #[test]
 fn the_page_has_the_program_that_is_tested() {
     let program = EXAMPLE.splitn(3, '\n').nth(2).expect("a program").replace("pub(crate) ", "");
-    assert_eq!(blocks(PAGE, "rust"), [program]);
+    // The test `service` runs the other programs.
+    assert_eq!(blocks(PAGE, "rust").last(), Some(&&*program));
 }
 
 #[test]

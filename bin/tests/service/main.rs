@@ -7,6 +7,7 @@
 mod common;
 
 mod busy;
+mod consumers;
 mod extremes;
 mod findings;
 mod limits;

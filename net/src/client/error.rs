@@ -64,6 +64,10 @@ operation_error! {
     StreamError
 }
 operation_error! {
-    /// The error of any call that is not a connect, an append or a subscription.
+    /// A [`Consumer`](super::Consumer) could not start, has ended, or has refused a call.
+    ConsumeError
+}
+operation_error! {
+    /// The error of any call that is not a connect, an append, a subscription or a consumer's.
     RequestError
 }

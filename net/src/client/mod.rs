@@ -2,23 +2,14 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use graven_net::client::{Client, ClientConfig, Item, Start};
+//! use graven_net::client::{Client, ClientConfig};
 //!
 //! let client = Client::connect(ClientConfig::load("graven-dev/client.toml")?).await?;
-//! let ack = client.append(["hello", "world"]).await?;
-//! let mut stream = client.subscribe(Start::Offset(ack.first)).await?;
-//! while let Some(item) = stream.next().await {
-//!     match item? {
-//!         Item::Records(batch) => {
-//!             for record in batch.iter() {
-//!                 println!("{} {:?}", record.offset, record.payload);
-//!             }
-//!         }
-//!         Item::Trimmed { .. } | Item::StreamTrimmed { .. } => {
-//!             return Err("unread records were trimmed".into());
-//!         }
-//!         _ => {} // Heartbeats.
-//!     }
+//! client.append(["hello", "world"]).await?;
+//!
+//! let mut log = client.consumer().cursor("printer").await?;
+//! while let Some(record) = log.next().await? {
+//!     println!("{} {:?}", record.offset, record.payload);
 //! }
 //! # Ok(())
 //! # }
@@ -26,8 +17,8 @@
 //!
 //! - [`Client::append`] and [`Appender`] store each record exactly once, also through leader
 //!   changes.
-//! - [`Subscription`] returns each record exactly once, and continues at another node when one
-//!   fails.
+//! - [`Consumer`] delivers records in order, keeps its position, and waits out outages. It is built
+//!   on [`Subscription`], which leaves those two to the program.
 //! - Every error has an [`ErrorCode`] and an [`Outcome`]: *refused* when the operation did not and
 //!   will not happen, otherwise *unknown*.
 
@@ -69,10 +60,13 @@ use self::calls::queue::Queue;
 pub use self::config::{ClientConfig, ConfigError};
 use self::connection::link::TransportChoice;
 use self::connection::pool::ConnectionPool;
+pub use self::consumer::{Consumer, ConsumerBuilder, ConsumerState, Delivery, Position};
 pub use self::cursors::Cursor;
+#[doc(hidden)]
+pub use self::cursors::store::CursorStore;
 pub use self::cursors::stream::StreamCursor;
 pub use self::cursors::topic::TopicCursor;
-pub use self::error::{AppendError, ConnectError, RequestError, StreamError, SubscribeError};
+pub use self::error::{AppendError, ConnectError, ConsumeError, RequestError, StreamError, SubscribeError};
 pub use self::keys::*;
 use self::locks::lease::LeaseJobs;
 pub use self::locks::lease::since_boot;
@@ -99,6 +93,7 @@ mod calls;
 mod closing;
 mod config;
 mod connection;
+mod consumer;
 mod cursors;
 mod error;
 mod keys;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use graven_frame::GroupHeaderSpec;
@@ -18,7 +19,7 @@ use graven_protocol::topics::partition_name;
 use graven_protocol::transactions::{Committed, Line, PackedRecords, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::calls::progress;
 use super::session_pool::{IdleSession, Priority};
@@ -27,6 +28,8 @@ use super::{Batch, Client, Held, Inner, IntoBatch, RequestError};
 /// Maximum number of transactions that a client has in flight, each in its own session. It is half
 /// of a node's limit on concurrent requests per client.
 pub(super) const TRANSACTIONS_MAX: usize = 32;
+/// The pause before a transaction is repeated during an outage.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Appends, changes and conditions that [`Client::transact`] commits together. Conditions refer to
 /// the state before the transaction. Each builder call adds a *line*; errors refer to lines by
@@ -147,12 +150,20 @@ impl Transaction {
         self.with(Line::Lock(held.fence()))
     }
 
+    fn check(&self) -> Result<(), Failure> {
+        match &self.invalid {
+            Some(failure) => Err(failure.clone()),
+            None if self.lines.is_empty() => Err(Failure::refused(ErrorCode::Usage, "the transaction has no lines")),
+            None => Ok(()),
+        }
+    }
+
     pub(super) fn with(mut self, line: Line) -> Transaction {
         self.lines.push((self.next_line(), line));
         self
     }
 
-    fn next_line(&self) -> u32 {
+    pub(super) fn next_line(&self) -> u32 {
         self.lines.last().map_or(1, |(number, _)| number.saturating_add(1))
     }
 }
@@ -186,17 +197,10 @@ impl Client {
 }
 
 impl Inner {
-    pub(super) fn transact(
-        self: &Arc<Self>,
-        Transaction { lines, topic_lines, invalid }: Transaction,
-    ) -> BoxFuture<'_, Result<Committed, Failure>> {
+    pub(super) fn transact(self: &Arc<Self>, transaction: Transaction) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
-            if let Some(failure) = invalid {
-                return Err(failure);
-            }
-            if lines.is_empty() {
-                return Err(Failure::refused(ErrorCode::Usage, "the transaction has no lines"));
-            }
+            transaction.check()?;
+            let Transaction { lines, topic_lines, .. } = transaction;
 
             let inner = self.clone();
             let turn = self.transactions.line_up(1);
@@ -223,6 +227,53 @@ impl Inner {
                 answered => return answered,
             }
         }
+    }
+
+    /// Like [`Inner::transact`], but repeats the transaction through outages. Its outcome stays
+    /// unknown only if its session expires, or the client can no longer reach the cluster at all.
+    pub(super) async fn transact_until_settled(&self, transaction: Transaction) -> Result<Committed, Failure> {
+        transaction.check()?;
+        loop {
+            let attempt = async {
+                let lines = self.place(transaction.lines.clone(), &transaction.topic_lines).await?;
+                self.settle_in(self.sessions.idle.take(Priority::Last).await?, lines).await
+            };
+            match attempt.await {
+                Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, details, .. })
+                    if details.is_empty() =>
+                {
+                    self.sessions.idle.on_expiry();
+                }
+                Err(failure) if failure.outcome == Outcome::Refused && self.pool.is_outage(&failure) => {}
+                settled => return settled,
+            }
+            sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// Sends a transaction in `session`. After a lost answer, asks under the same sequence
+    /// number until the transaction has either committed, or never can.
+    async fn settle_in(&self, session: IdleSession, lines: Vec<(u32, Line)>) -> Result<Committed, Failure> {
+        let IdleSession { id, next_sequence } = session;
+        let mut request = Transact { retry: Retry::Never, lines };
+        let mut failure = match self.transact_in(id, next_sequence, &mut request).await {
+            Err(failure) if failure.outcome == Outcome::Unknown && failure.code != ErrorCode::SessionExpired => {
+                Failure { code: ErrorCode::Unavailable, ..failure }
+            }
+            settled => return settled,
+        };
+
+        // An empty transaction takes the sequence number, unless the real one has.
+        request.lines.clear();
+        while self.pool.is_outage(&failure) {
+            match self.run(&request).await {
+                Ok(TransactReply::Repeated(committed)) => return Ok(committed),
+                Ok(_) => return Err(Failure::refused(ErrorCode::Unavailable, "the transaction has not arrived")),
+                Err(next) => failure = next,
+            }
+            sleep(RETRY_AFTER).await;
+        }
+        Err(Failure { outcome: Outcome::Unknown, ..failure })
     }
 
     /// Splits each append to a topic into one append for each partition that gets records.

@@ -1,5 +1,6 @@
 //! Named cursors: positions of consumers, stored by the cluster.
 
+pub(crate) mod store;
 pub(crate) mod stream;
 pub(crate) mod topic;
 

@@ -51,6 +51,8 @@ impl StreamCursor {
     /// The stream is found by its name. If it was dropped and created again since the records were
     /// read, the call moves the new stream's cursor, past records that nobody has read. Stop a
     /// stream's consumers before you create it again.
+    ///
+    /// A [`Consumer`](crate::client::Consumer) moves its cursor only in the stream that it reads.
     pub async fn advance(&self, offset: u64) -> Result<u64, RequestError> {
         Ok(self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: None }).await?.0)
     }

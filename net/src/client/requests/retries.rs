@@ -134,6 +134,12 @@ impl ConnectionPool {
         failures.find(|failure| failure.code == ErrorCode::Unauthenticated).cloned()
     }
 
+    /// Whether the cluster recovers from the cause of `failure` by itself, or through its operator.
+    pub(crate) fn is_outage(&self, failure: &Failure) -> bool {
+        matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::DiskFull)
+            && self.fatal_failure().is_none()
+    }
+
     /// Returns a failure if retrying a request to the leader is useless. Besides the cases of
     /// [`ConnectionPool::fatal_failure`], this includes repeated certificate errors from the leader
     /// while no follower can forward.

@@ -12,6 +12,7 @@
 //!   subscription with an error.
 
 pub(crate) mod earlier_trims;
+pub(crate) mod endless;
 pub(crate) mod entry_records;
 pub(crate) mod options;
 pub(crate) mod position;
@@ -30,6 +31,7 @@ use futures_core::Stream;
 use futures_core::future::BoxFuture;
 use graven_frame::{Body, Frame};
 use graven_protocol::feed::{ITEM_BYTES, ItemHead, Start, SubscribeRequest};
+use graven_protocol::positions::RecordId;
 use graven_protocol::stream_sets::{STREAM_SETS_LEVEL, StreamSet};
 use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::sync::mpsc;
@@ -38,6 +40,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use self::earlier_trims::EarlierTrims;
+use self::endless::Endless;
 use self::entry_records::Records;
 use self::position::Position;
 use self::reader::{End, Reader, SILENCE_TIMEOUT};
@@ -180,10 +183,23 @@ impl Drop for Subscription {
 
 /// Opens a subscription. Returns when a node has accepted it.
 pub(super) async fn open(inner: Arc<Inner>, options: SubscribeOptions) -> Result<Subscription, Failure> {
-    inner.pool.call(begin(inner.clone(), options)).await
+    inner.pool.call(begin(inner.clone(), options, None)).await
 }
 
-fn begin(inner: Arc<Inner>, mut options: SubscribeOptions) -> BoxFuture<'static, Result<Subscription, Failure>> {
+/// Like [`open`], for a subscription that no outage ends.
+pub(super) async fn open_endless(
+    inner: Arc<Inner>,
+    options: SubscribeOptions,
+    endless: Endless,
+) -> Result<Subscription, Failure> {
+    inner.pool.call(begin(inner.clone(), options, Some(endless))).await
+}
+
+fn begin(
+    inner: Arc<Inner>,
+    mut options: SubscribeOptions,
+    endless: Option<Endless>,
+) -> BoxFuture<'static, Result<Subscription, Failure>> {
     Box::pin(async move {
         let stream_id = match &options.set {
             Some(StreamSet::Topic { id, .. }) => Some(*id),
@@ -195,7 +211,7 @@ fn begin(inner: Arc<Inner>, mut options: SubscribeOptions) -> BoxFuture<'static,
 
         let client = Client { inner: inner.clone() };
         let replay = Replay::begin(client, &mut options).await.map_err(RequestError::into_failure)?;
-        let mut task_state = SubscriptionTask::new(inner.clone(), options, replay);
+        let mut task_state = SubscriptionTask::new(inner.clone(), options, replay, endless);
         let snapshot = task_state.snapshot().await?;
         let reader = task_state.connect().await?;
         if task_state.options.unpins {
@@ -273,10 +289,16 @@ struct SubscriptionTask {
     damaged: BTreeSet<String>,
     earlier_trims: EarlierTrims,
     replay: Option<Replay>,
+    endless: Option<Endless>,
 }
 
 impl SubscriptionTask {
-    fn new(inner: Arc<Inner>, options: SubscribeOptions, replay: Option<Replay>) -> SubscriptionTask {
+    fn new(
+        inner: Arc<Inner>,
+        options: SubscribeOptions,
+        replay: Option<Replay>,
+        endless: Option<Endless>,
+    ) -> SubscriptionTask {
         let next = match options.start {
             Start::Offset(offset) => Some(offset),
             _ => None,
@@ -293,6 +315,7 @@ impl SubscriptionTask {
             begun: false,
             damaged: BTreeSet::new(),
             replay,
+            endless,
         }
     }
 
@@ -350,6 +373,7 @@ impl SubscriptionTask {
                 },
                 // For a named stream, `closed` is the normal end: every record was delivered.
                 End::Failed(failure) if failure.code == ErrorCode::Closed && self.options.stream.is_some() => return,
+                End::Failed(failure) if self.accepts_missed_tombstone(&failure) => failure.message,
                 End::Failed(failure) => return out.fail(failure).await,
                 End::Lost(sentence) => sentence,
                 End::NeedsSnapshot(failure) => match self.newer_snapshot(failure).await {
@@ -375,7 +399,7 @@ impl SubscriptionTask {
                 self.inner.pool.pause().await;
             }
             self.nodes.on_attempt(&link.name);
-            reader = match self.connect().await {
+            reader = match self.reconnect(link.lost(&lost)).await {
                 Ok(reader) => reader,
                 Err(failure) => return out.fail(failure).await,
             };
@@ -418,6 +442,30 @@ impl SubscriptionTask {
         self.position.until = Some(next_end);
         self.progress = Instant::now();
         self.connect().await.map(Some)
+    }
+
+    fn accepts_missed_tombstone(&self, failure: &Failure) -> bool {
+        self.endless.is_some() && self.options.skip_trimmed && failure.number("tombstones_end").is_some()
+    }
+
+    /// Like [`SubscriptionTask::connect`], after the node was lost because of `cause`. An endless
+    /// subscription keeps trying beyond the timeout.
+    async fn reconnect(&mut self, mut cause: String) -> Result<Reader, Failure> {
+        loop {
+            let Some(endless) = &self.endless else { return self.connect().await };
+            endless.on_lost(cause);
+
+            match self.connect().await {
+                Err(failure) if self.inner.pool.is_outage(&failure) => cause = failure.message,
+                connected => {
+                    if let Some(endless) = self.endless.as_ref().filter(|_| connected.is_ok()) {
+                        endless.on_resumed();
+                    }
+                    return connected;
+                }
+            }
+            self.progress = Instant::now();
+        }
     }
 
     /// Subscribes at the current position, on the node that the user selected or else on any node.
@@ -505,6 +553,11 @@ impl SubscriptionTask {
             && let Some(replay) = &mut self.replay
         {
             replay.take_baseline(&link).await.map_err(End::of)?;
+        }
+
+        if let Some(last) = self.endless.as_ref().and_then(|endless| endless.last) {
+            let client = Client { inner: self.inner.clone() };
+            client.check_position(&self.options, last).await.map_err(End::of)?;
         }
 
         let seat = self.inner.pool.seat(&link, Budget::Waiting).await.map_err(|failure| End::Lost(failure.message))?;
@@ -610,8 +663,12 @@ impl SubscriptionTask {
             if self.earlier_trims.absorbs(&item) {
                 continue;
             }
-            if matches!(item, Item::Records(_)) {
+            if let Item::Records(records) = &item {
                 self.damaged.clear();
+                if let Some(endless) = &mut self.endless {
+                    let timestamp = records.frame.header().timestamp_ms;
+                    endless.last = Some(RecordId { offset: records.last(), timestamp });
+                }
             }
             if !out.deliver(Ok(item), bytes + ITEM_COST_BYTES).await {
                 return End::Done;

@@ -4,20 +4,18 @@
 //! A record that is still in a pipe or socket is lost if that program dies. So a record counts as
 //! delivered only when all its bytes are written, and the kernel reports that they were read.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use graven_net::client::Cursor;
+use graven_net::client::CursorStore;
 use graven_net::lock::lock;
 use tokio::sync::oneshot;
 
-use crate::error::{CliResult, ErrorCode, Failure};
+use crate::error::{CliResult, ErrorCode};
 use crate::out::warn;
 use crate::records::read::backlog::{Backlog, Unread, Writes};
-use crate::records::read::pinned_cursor::PinnedCursor;
-use crate::records::read::topic_cursors::TopicCursors;
 
 const COMMIT_EVERY: Duration = Duration::from_millis(250);
 /// The largest write to a pipe that POSIX guarantees to be atomic.
@@ -126,65 +124,19 @@ impl Delivered {
 }
 
 /// The cursor of `read --cursor`.
-pub(crate) enum ReadCursor {
-    Log(Cursor),
-    Stream(PinnedCursor),
-    Topic(Arc<TopicCursors>),
-}
-
-impl ReadCursor {
-    /// Moves the cursor from `expected` to `offset`. Fails if another client has moved the cursor.
-    async fn commit(&self, expected: u64, offset: u64) -> CliResult {
-        let cursor = match self {
-            ReadCursor::Log(cursor) => cursor,
-            ReadCursor::Stream(cursor) => return cursor.advance(0, expected, offset).await,
-            ReadCursor::Topic(cursors) => return cursors.commit().await,
-        };
-
-        // Cursors of the whole log have no compare-and-set, so read first and then advance. A
-        // concurrent change between the two requests can go unnoticed.
-        let is_in_place = cursor.get().await?.is_some_and(|found| found == expected || found == offset);
-        if is_in_place && cursor.advance(offset).await? == offset {
-            return Ok(());
-        }
-        Err(Failure::new(ErrorCode::Conflict, format!("something else has moved the cursor {:?}", cursor.name())))
-    }
-}
-
 /// Advances `cursor` past the records that stdout's reader has consumed: four times a second, and
-/// once more when `end` resolves. `committed` is the cursor's offset at the start.
+/// once more when `end` resolves. `consumed` returns the offset after them in each partition.
 pub(crate) async fn keep_committed(
-    cursor: ReadCursor,
-    mut committed: u64,
-    delivered: Arc<Delivered>,
+    mut cursor: CursorStore,
+    consumed: impl Fn() -> BTreeMap<u32, u64>,
     mut end: oneshot::Receiver<()>,
 ) -> CliResult {
-    // The target offset of a cursor update that may or may not have been applied. The same update
-    // must be retried before any other, because the cursor's position is unknown until then.
-    let mut unsure = None;
-    let mut is_last = false;
     loop {
-        is_last = is_last || tokio::time::timeout(COMMIT_EVERY, &mut end).await.is_ok();
-        let offset = unsure.unwrap_or_else(|| delivered.offset());
-        // Update a topic's cursors one last time even if no further record was delivered, because
-        // the cursors may have to move past trimmed records.
-        let is_due = offset > committed || is_last && matches!(cursor, ReadCursor::Topic(_));
-        let result = if is_due { cursor.commit(committed, offset).await } else { Ok(()) };
-        match result {
-            Ok(()) => {
-                committed = offset;
-                unsure = None;
-            }
-            Err(Failure::Error(error))
-                if !is_last && matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) =>
-            {
-                unsure = Some(offset)
-            }
-            Err(failure) => return Err(failure),
-        }
-
-        if is_last && committed >= delivered.offset() {
-            return Ok(());
+        let is_last = tokio::time::timeout(COMMIT_EVERY, &mut end).await.is_ok();
+        match cursor.store(&consumed()).await {
+            Err(error) if !is_last && matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Timeout) => {}
+            Ok(()) if !is_last => {}
+            stored => return Ok(stored?),
         }
     }
 }

@@ -6,18 +6,18 @@
 
 mod backlog;
 pub(crate) mod delivered;
-pub(crate) mod pinned_cursor;
 mod printer;
 mod source;
 pub(crate) mod topic_cursors;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use futures_util::FutureExt;
-use graven_net::client::{Client, Item, Start, SubscribeOptions, Subscription};
+use graven_net::client::{Client, CursorStore, Item, Start, SubscribeOptions, Subscription};
 use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_net::wall_clock::now_ms;
@@ -28,8 +28,7 @@ use graven_protocol::archive::{Compacted, DescribeCompacted};
 use graven_protocol::topics::partition_name;
 use tokio::sync::oneshot;
 
-use self::delivered::{Delivered, ReadCursor, keep_committed};
-use self::pinned_cursor::PinnedCursor;
+use self::delivered::{Delivered, keep_committed};
 use self::printer::Printer;
 use self::source::{Source, partition};
 use self::topic_cursors::TopicCursors;
@@ -203,28 +202,28 @@ async fn read(args: &Read, global: &Global) -> CliResult {
 async fn open_cursor(client: &Client, name: &str, args: &mut Read, printer: &mut Printer) -> CliResult<Committer> {
     let is_named = args.stream.is_some() || args.topic.is_some();
     let stream = if is_named { Source::confirmed(client, args).await?.stream } else { None };
-    let pinned = stream.map(|(stream, stream_id)| PinnedCursor {
-        client: client.clone(),
-        stream: stream.name().to_owned(),
-        stream_id,
-        name: name.to_owned(),
-    });
+    let stream = stream.as_ref().map(|(stream, id)| (stream.name(), *id));
 
-    if let Some(topic) = &args.topic
-        && let Some(pinned) = pinned
-    {
+    if let Some(topic) = &args.topic {
         let (offsets, _) = client.topic_cursor(topic, name).create(start_of(args.from)).await?;
+        let stored = (0..).zip(&offsets).filter_map(|(number, offset)| Some((number, (*offset)?))).collect();
+        let store = CursorStore::new(client, name, stream, &stored);
+
         let delivered = printer.out.track(0);
-        let cursors = Arc::new(TopicCursors::new(pinned, offsets, Arc::clone(&delivered)));
+        let start = offsets.into_iter().map(Option::unwrap_or_default).collect();
+        let cursors = Arc::new(TopicCursors::new(topic, start, Arc::clone(&delivered)));
         args.from = From::Start;
         printer.cursors = Some(Arc::clone(&cursors));
-        return Ok(Committer::start(ReadCursor::Topic(cursors), 0, delivered));
+        return Ok(Committer::start(store, move || cursors.consumed(), delivered));
     }
 
     let (offset, _) = AnyCursor::new(client, args.stream.as_deref(), name).create(args.from).await?;
     args.from = From::Offset(offset);
-    let cursor = pinned.map_or_else(|| ReadCursor::Log(client.cursor(name)), ReadCursor::Stream);
-    Ok(Committer::start(cursor, offset, printer.out.track(offset)))
+    let store = CursorStore::new(client, name, stream, &BTreeMap::from([(0, offset)]));
+
+    let delivered = printer.out.track(offset);
+    let tracked = Arc::clone(&delivered);
+    Ok(Committer::start(store, move || BTreeMap::from([(0, tracked.offset())]), delivered))
 }
 
 /// Before `read --cursor` exits, it polls at this interval until the stdout pipe is empty.
@@ -240,13 +239,13 @@ struct Committer {
 }
 
 impl Committer {
-    fn start(cursor: ReadCursor, offset: u64, delivered: Arc<Delivered>) -> Committer {
+    fn start(
+        cursor: CursorStore,
+        consumed: impl Fn() -> BTreeMap<u32, u64> + Send + 'static,
+        delivered: Arc<Delivered>,
+    ) -> Committer {
         let (end, ended) = oneshot::channel();
-        Committer {
-            task: Some(task::spawn(keep_committed(cursor, offset, Arc::clone(&delivered), ended))),
-            delivered,
-            end,
-        }
+        Committer { task: Some(task::spawn(keep_committed(cursor, consumed, ended))), delivered, end }
     }
 
     async fn ended(task: &mut Option<JoinHandle<CliResult>>) -> CliResult {

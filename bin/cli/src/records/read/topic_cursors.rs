@@ -7,24 +7,20 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use futures_util::StreamExt as _;
 use graven_net::lock::lock;
 use graven_protocol::stream_sets::partition_of;
 
-use super::pinned_cursor::PinnedCursor;
-use crate::error::CliResult;
 use crate::records::read::delivered::Delivered;
 
-/// Number of partition cursors that are updated concurrently, so that the leader can batch the
-/// updates into few log entries.
-const COMMITS_AT_ONCE: usize = 32;
 /// Each time this many more records have been printed, those that the reader of stdout has consumed
 /// are removed from `State::printed`, even if no cursor commit is due.
 const PRINTED_BETWEEN_CHECKS: usize = 4096;
 
 #[derive(Debug)]
 pub(crate) struct TopicCursors {
-    cursor: PinnedCursor,
+    topic: String,
+    /// The offset at which the read begins in each partition.
+    start: Vec<u64>,
     delivered: Arc<Delivered>,
     state: Mutex<State>,
 }
@@ -33,7 +29,8 @@ pub(crate) struct TopicCursors {
 struct State {
     /// The printed records that the reader of stdout may not have consumed yet.
     printed: VecDeque<Printed>,
-    partitions: BTreeMap<u32, Partition>,
+    /// The offset after the consumed records, in each partition that has some.
+    consumed: BTreeMap<u32, u64>,
 }
 
 /// The position after a printed record, in the log and in the record's partition.
@@ -44,33 +41,19 @@ struct Printed {
     offset: u64,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
-struct Partition {
-    /// The cursor's offset as stored in the cluster; `None` for a partition that was added during
-    /// the read.
-    committed: Option<u64>,
-    /// The target offset of a cursor update whose outcome is unknown. That update must be retried
-    /// before any other.
-    unsure: Option<u64>,
-    delivered: u64,
-}
-
 impl TopicCursors {
-    pub(super) fn new(cursor: PinnedCursor, offsets: Vec<Option<u64>>, delivered: Arc<Delivered>) -> Self {
-        let partitions =
-            (0..).zip(offsets).map(|(number, committed)| (number, Partition { committed, ..Partition::default() }));
-        let state = Mutex::new(State { printed: VecDeque::new(), partitions: partitions.collect() });
-        TopicCursors { cursor, delivered, state }
+    pub(super) fn new(topic: &str, start: Vec<u64>, delivered: Arc<Delivered>) -> Self {
+        let state = Mutex::new(State { printed: VecDeque::new(), consumed: BTreeMap::new() });
+        TopicCursors { topic: topic.to_owned(), start, delivered, state }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
 
-    /// The start offset of the cursor in each partition. Call this method before any record is
-    /// delivered.
+    /// The offset at which the read begins in each partition.
     pub(super) fn offsets(&self) -> Vec<u64> {
-        self.state().partitions.values().map(|partition| partition.committed.unwrap_or(0)).collect()
+        self.start.clone()
     }
 
     /// Queues a cursor advance for the partition whose stream is named `stream`. The cursor may
@@ -78,42 +61,17 @@ impl TopicCursors {
     /// to `log_offset`. Advances take effect in the order of the calls.
     pub(super) fn note(&self, log_offset: u64, stream: &str, offset: u64) {
         let mut state = self.state();
-        state.printed.push_back(Printed { log_offset, partition: partition_of(&self.cursor.stream, stream), offset });
+        state.printed.push_back(Printed { log_offset, partition: partition_of(&self.topic, stream), offset });
         if state.printed.len().is_multiple_of(PRINTED_BETWEEN_CHECKS) {
             state.deliver(self.delivered.offset());
         }
     }
 
-    /// Moves the partitions' cursors past the records that the reader of stdout has consumed.
-    pub(crate) async fn commit(&self) -> CliResult {
-        self.state().deliver(self.delivered.offset());
-        let due = self.state().due_partitions();
-        let commits = futures_util::stream::iter(due).map(|number| self.commit_partition(number));
-        commits.buffer_unordered(COMMITS_AT_ONCE).collect::<Vec<_>>().await.into_iter().collect()
-    }
-
-    async fn commit_partition(&self, number: u32) -> CliResult {
-        let Partition { committed, unsure, delivered } = self.state().partitions[&number];
-        let mut committed = match committed {
-            Some(committed) => committed,
-            None => self.cursor.create(number).await?,
-        };
-
-        let note = |committed, unsure| {
-            let mut state = self.state();
-            let partition = state.partitions.entry(number).or_default();
-            partition.committed = Some(committed);
-            partition.unsure = unsure;
-        };
-        for target in unsure.into_iter().chain([delivered]) {
-            if target > committed {
-                note(committed, Some(target));
-                self.cursor.advance(number, committed, target).await?;
-                committed = target;
-            }
-        }
-        note(committed, None);
-        Ok(())
+    /// The offset after the records that the reader of stdout has consumed, by partition.
+    pub(super) fn consumed(&self) -> BTreeMap<u32, u64> {
+        let mut state = self.state();
+        state.deliver(self.delivered.offset());
+        state.consumed.clone()
     }
 }
 
@@ -123,17 +81,8 @@ impl State {
             && printed.log_offset <= log_offset
         {
             self.printed.pop_front();
-            let partition = self.partitions.entry(printed.partition).or_default();
-            partition.delivered = partition.delivered.max(printed.offset);
+            let consumed = self.consumed.entry(printed.partition).or_default();
+            *consumed = printed.offset.max(*consumed);
         }
-    }
-
-    /// The partitions whose cursors lag behind what the reader of stdout has consumed.
-    fn due_partitions(&self) -> Vec<u32> {
-        self.partitions
-            .iter()
-            .filter(|(_, partition)| partition.delivered > partition.committed.unwrap_or(0))
-            .map(|(number, _)| *number)
-            .collect()
     }
 }

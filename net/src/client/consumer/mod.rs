@@ -1,0 +1,386 @@
+//! Consumers: subscriptions that keep their position, outlast outages, and report every loss.
+//!
+//! [`Consumer::next`] reads the subscription directly. With a cursor, a [task](keeper) does all
+//! that waits for the cluster.
+
+mod builder;
+mod delivery;
+mod keeper;
+mod progress;
+mod reading;
+mod source;
+
+use std::sync::Arc;
+
+use graven_protocol::stream_sets::partition_of;
+use graven_protocol::transactions::Committed;
+use graven_protocol::{ErrorCode, Failure, Outcome};
+use tokio::sync::{mpsc, oneshot, watch};
+
+pub use self::builder::ConsumerBuilder;
+pub use self::delivery::{Delivery, Position};
+use self::keeper::{Commit, Keeper};
+use self::progress::{Progress, Shared};
+use self::reading::Reading;
+use self::source::{Kind, Source, as_loss};
+use super::calls::runtime::vanished;
+use super::{ConsumeError, Item, Transaction};
+use crate::lock::lock;
+use crate::task::JoinHandle;
+
+/// Delivers the records of the log, a stream or a topic in order, and at least once across
+/// restarts. It waits out every outage, and reports every loss as an error.
+///
+/// ```no_run
+/// # use graven_net::client::Client;
+/// # fn bill(order: &[u8]) -> std::io::Result<()> { Ok(()) }
+/// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut orders = client.stream("orders").consumer().cursor("billing").await?;
+/// while let Some(record) = orders.next().await? {
+///     bill(&record.payload)?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+///
+/// A record is *done* when the program polls for the next one, or commits. The cursor moves past
+/// such records up to four times a second, and once more when the consumer is closed or dropped. So
+/// a record whose handler fails is delivered again after a restart.
+///
+/// A consumer is not a `Stream`, because an adapter that buffers would mark records as done too
+/// early. For parallel work, use a [work queue](super::Work).
+#[derive(Debug)]
+pub struct Consumer {
+    source: Source,
+    shared: Arc<Shared>,
+    changes: watch::Receiver<Progress>,
+    /// `None` while the consumer stands by, and after an error.
+    reading: Option<Reading>,
+    /// Set if the consumer has a cursor.
+    keeper: Option<KeeperHandle>,
+    /// The answer to a `commit_with` that has not returned, because it was cancelled.
+    pending: Option<oneshot::Receiver<Result<Committed, Failure>>>,
+}
+
+#[derive(Debug)]
+struct KeeperHandle {
+    is_manual: bool,
+    /// Dropping these two lets the task finish. The queue has at most one entry.
+    channels: Option<(mpsc::UnboundedSender<Commit>, oneshot::Sender<()>)>,
+    task: JoinHandle<Result<(), Failure>>,
+}
+
+/// What a [`Consumer`] is doing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConsumerState {
+    /// It waits for its [lock](ConsumerBuilder::exclusive).
+    Standby,
+    /// It has begun or resumed, and has not reached the newest record yet.
+    CatchingUp,
+    /// It has delivered all records that its node had, and follows new ones.
+    Live,
+    /// It has lost its node, and looks for another. The error is the last cause.
+    Reconnecting(ConsumeError),
+}
+
+impl Consumer {
+    fn new(source: Source, shared: Arc<Shared>, reading: Option<Reading>) -> Consumer {
+        Consumer { source, changes: shared.progress.subscribe(), shared, reading, keeper: None, pending: None }
+    }
+
+    fn with_keeper(mut self, keeper: Keeper) -> Consumer {
+        let (commits, queued) = mpsc::unbounded_channel();
+        let (close, closing) = oneshot::channel();
+        let is_manual = keeper.is_manual;
+
+        let task = self.source.client.inner.pool.runtime.spawn(keeper.run(queued, closing));
+        self.keeper = Some(KeeperHandle { is_manual, channels: Some((commits, close)), task });
+        self
+    }
+
+    /// Marks the earlier deliveries as done, and waits for the next record. Returns `None` only at
+    /// the end of a closed stream, once the position is stored. With
+    /// [`manual`](ConsumerBuilder::manual), it neither marks nor stores anything.
+    ///
+    /// # Errors
+    /// An error ends the consumer, and each later call repeats it:
+    ///
+    /// - `trimmed` for any loss, unless the consumer [accepts](ConsumerBuilder::skip_trimmed) it;
+    /// - `not_found` if the stream or topic was dropped;
+    /// - `conflict` if something else has moved the cursor, or if the position is from before a
+    ///   restore or from an earlier stream of that name;
+    /// - `forbidden`, `unauthenticated` or `damaged`.
+    ///
+    /// # Cancel safety
+    /// Dropping the future loses no record.
+    pub async fn next(&mut self) -> Result<Option<Delivery>, ConsumeError> {
+        self.settle_cancelled_commit().await?;
+        self.maybe_mark_done();
+
+        // Buffered records need no wait, so this loop alone could keep the client's tasks from
+        // running.
+        tokio::task::consume_budget().await;
+        match self.await_record().await {
+            Ok(delivery) => Ok(delivery),
+            Err(failure) => Err(self.fail(failure)),
+        }
+    }
+
+    /// Like [`Consumer::next`], but also returns further records that have arrived, up to `max` in
+    /// all. Waits for one. The result is empty only at the end of a closed stream.
+    ///
+    /// # Errors
+    /// As [`Consumer::next`]; `usage` if `max` is 0.
+    ///
+    /// # Cancel safety
+    /// As [`Consumer::next`].
+    pub async fn next_batch(&mut self, max: usize) -> Result<Vec<Delivery>, ConsumeError> {
+        if max == 0 {
+            return Err(usage("a batch needs room for at least one record").into());
+        }
+        let Some(first) = self.next().await? else { return Ok(Vec::new()) };
+
+        let further = std::iter::from_fn(|| self.try_deliver()).take(max - 1);
+        Ok([first].into_iter().chain(further).collect())
+    }
+
+    /// Marks all deliveries as done, and returns once the cursor has passed them. Waits out an
+    /// outage.
+    ///
+    /// # Errors
+    /// As [`Consumer::next`]; `usage` without a cursor.
+    ///
+    /// # Cancel safety
+    /// Once the future was polled, dropping it stops the waiting, not the move.
+    pub async fn commit(&mut self) -> Result<(), ConsumeError> {
+        if self.keeper.is_none() {
+            return Err(usage("`commit` needs a cursor").into());
+        }
+        self.settle_cancelled_commit().await?;
+
+        self.shared.update(Progress::mark_done);
+        self.await_stored().await.map_err(|failure| self.fail(failure))
+    }
+
+    /// Commits `transaction` together with the cursor's move past all deliveries, so that the
+    /// results of each record are stored exactly once. Needs [`manual`](ConsumerBuilder::manual).
+    ///
+    /// It waits out an outage. If the consumer has lost its lock, it waits until it has the lock
+    /// again, or until a successor has moved the cursor. Each partition with deliveries takes one
+    /// of the transaction's 1,024 names. The stream's id is checked just before the transaction, so
+    /// a stream that is dropped and created again in that moment goes unnoticed.
+    ///
+    /// # Errors
+    /// If a line of `transaction` is refused, as [`Client::transact`](super::Client::transact). The
+    /// consumer then goes on, and its deliveries stay uncommitted. Otherwise as [`Consumer::next`];
+    /// `usage` without `manual`, and for the whole log, whose cursors no transaction can move.
+    ///
+    /// # Cancel safety
+    /// Once the future was polled, dropping it does not stop the transaction. The consumer's next
+    /// call waits for it, and ends the consumer if it was refused.
+    pub async fn commit_with(&mut self, transaction: Transaction) -> Result<Committed, ConsumeError> {
+        if !self.is_manual() {
+            return Err(usage("`commit_with` needs a cursor, and the option `manual`").into());
+        }
+        if self.source.kind == Kind::Log {
+            return Err(usage("no transaction can move a cursor of the whole log; consume a stream or a topic").into());
+        }
+        self.settle_cancelled_commit().await?;
+
+        let (reply, answer) = oneshot::channel();
+        if let Some((commits, _)) = self.keeper.as_ref().and_then(|keeper| keeper.channels.as_ref()) {
+            // If the task has ended, the dropped reply says so.
+            let _ = commits.send(Commit { transaction, reply });
+        }
+        self.pending = Some(answer);
+        Ok(self.await_commit().await?)
+    }
+
+    /// Stores the position after the records that are done, and releases the lock. The last
+    /// delivery is not done, unless the program has committed it. Dropping a consumer does the same
+    /// in the background.
+    ///
+    /// # Errors
+    /// `timeout` if the position was not stored within the client's timeout; otherwise the error
+    /// with which storing has failed.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the waiting, not the work.
+    pub async fn close(self) -> Result<(), ConsumeError> {
+        let Consumer { keeper, reading, .. } = self;
+        drop(reading);
+        let Some(KeeperHandle { channels, task, .. }) = keeper else { return Ok(()) };
+
+        drop(channels);
+        Ok(task.await.unwrap_or_else(|_| Err(vanished(Outcome::Unknown)))?)
+    }
+
+    /// The consumer's state, for health checks and logs. It becomes `Live` only while the program
+    /// polls.
+    #[must_use]
+    pub fn state(&self) -> watch::Receiver<ConsumerState> {
+        self.source.state.subscribe()
+    }
+
+    fn is_manual(&self) -> bool {
+        self.keeper.as_ref().is_some_and(|keeper| keeper.is_manual)
+    }
+
+    fn maybe_mark_done(&self) {
+        if !self.is_manual() {
+            self.shared.update(Progress::mark_done);
+        }
+    }
+
+    async fn await_record(&mut self) -> Result<Option<Delivery>, Failure> {
+        loop {
+            self.changes.mark_unchanged();
+            self.check()?;
+            if let Some(delivery) = self.try_deliver() {
+                return Ok(Some(delivery));
+            }
+
+            let Some(reading) = &mut self.reading else {
+                self.reading = lock(&self.shared.next_reading).take();
+                if self.reading.is_none() {
+                    // Cannot fail, because `shared` has the sender.
+                    let _ = self.changes.changed().await;
+                }
+                continue;
+            };
+
+            let item = tokio::select! {
+                biased;
+                item = reading.next_item() => item,
+                _ = self.changes.changed() => continue,
+            };
+            match item {
+                Some(Ok(Item::Records(records))) => reading.decode(records, &self.source),
+                Some(Ok(item)) => self.on_item(item)?,
+                Some(Err(error)) => return Err(as_loss(error.into_failure())),
+                None if self.is_manual() || self.keeper.is_none() => return Ok(None),
+                None => return self.await_stored().await.map(|()| None),
+            }
+        }
+    }
+
+    /// Takes the next record, if it has arrived. Drops the reading once its tenure has ended.
+    fn try_deliver(&mut self) -> Option<Delivery> {
+        let reading = self.reading.as_mut()?;
+        let delivery = reading.try_next(&self.source);
+
+        // The task reads the position for the next tenure under the same lock.
+        let is_current = !reading.has_expired()
+            && self.shared.update(|progress| {
+                let is_current = progress.tenure == reading.tenure;
+                if let Some(delivery) = delivery.as_ref().filter(|_| is_current) {
+                    progress.pass(delivery.passed.0, delivery.passed.1);
+                    progress.last = Some(delivery.position().0);
+                }
+                is_current
+            });
+
+        if !is_current {
+            self.reading = None;
+            return None;
+        }
+        delivery
+    }
+
+    /// Handles an item without records.
+    fn on_item(&mut self, item: Item) -> Result<(), Failure> {
+        let Some(reading) = &self.reading else { return Ok(()) };
+        let in_own_offsets = |next| (self.source.kind != Kind::Topic).then_some((0, next));
+
+        let passed = match item {
+            Item::Progress { next_offset } => in_own_offsets(next_offset),
+            Item::CaughtUp { next_offset } => {
+                self.source.state.send_if_modified(become_live);
+                in_own_offsets(next_offset)
+            }
+            // A subscription from the beginning first reports the trims before its start.
+            Item::Trimmed { to, .. } if to <= reading.start() || self.source.skips_trimmed => in_own_offsets(to),
+            Item::StreamTrimmed { stream, to } if self.source.skips_trimmed => {
+                Some((partition_of(&self.source.name, &stream), to))
+            }
+            Item::Trimmed { from, to } => return Err(trimmed(format!("the offsets {from} to {}", to - 1), to)),
+            Item::StreamTrimmed { stream, to } => {
+                let failure = trimmed(format!("records of {stream:?} before offset {to}"), to);
+                return Err(failure.with("stream", stream.as_str()));
+            }
+            // `await_record` decodes records, and a consumer never asks for a snapshot.
+            Item::Records(_) | Item::Snapshot(_) => None,
+        };
+
+        if let Some((partition, next)) = passed {
+            self.shared.update(|progress| {
+                if progress.tenure == reading.tenure {
+                    progress.pass(partition, next);
+                }
+            });
+            self.maybe_mark_done();
+        }
+        Ok(())
+    }
+
+    async fn await_stored(&mut self) -> Result<(), Failure> {
+        self.shared.flush.notify_one();
+        // Cannot fail, because `shared` has the sender.
+        let _ = self.changes.wait_for(|progress| progress.is_stored() || progress.failure.is_some()).await;
+        self.check()
+    }
+
+    async fn await_commit(&mut self) -> Result<Committed, Failure> {
+        let Some(pending) = &mut self.pending else { return Ok(Committed::default()) };
+        let answer = pending.await;
+        self.pending = None;
+        if let Ok(answer) = answer {
+            return answer;
+        }
+
+        // The task has ended, perhaps while the transaction was in flight.
+        let _ = self.changes.wait_for(|progress| progress.failure.is_some()).await;
+        Err(Failure { outcome: Outcome::Unknown, ..self.shared.fail(vanished(Outcome::Unknown)) })
+    }
+
+    /// Waits for a `commit_with` that was cancelled. The program has not seen a refusal of it, so a
+    /// later commit must not pass its records.
+    async fn settle_cancelled_commit(&mut self) -> Result<(), ConsumeError> {
+        match self.await_commit().await.and_then(|_| self.check()) {
+            Ok(()) => Ok(()),
+            Err(failure) => Err(self.fail(failure)),
+        }
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        self.changes.borrow().failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// Ends the consumer. Its task still stores what is done, and releases the lock.
+    fn fail(&mut self, failure: Failure) -> ConsumeError {
+        let first = self.shared.fail(failure);
+        self.reading = None;
+        if let Some(keeper) = &mut self.keeper {
+            keeper.channels = None;
+        }
+        first.into()
+    }
+}
+
+fn become_live(state: &mut ConsumerState) -> bool {
+    let has_caught_up = *state == ConsumerState::CatchingUp;
+    if has_caught_up {
+        *state = ConsumerState::Live;
+    }
+    has_caught_up
+}
+
+fn trimmed(records: String, first_offset: u64) -> Failure {
+    let message = format!("{records} were trimmed before the consumer read them; `skip_trimmed` accepts such losses");
+    Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first_offset)
+}
+
+fn usage(message: &str) -> Failure {
+    Failure::refused(ErrorCode::Usage, message)
+}

@@ -1,0 +1,92 @@
+//! A consumer's subscription, as single records.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_protocol::stream_sets::partition_of;
+use tokio::sync::watch;
+
+use super::Delivery;
+use super::source::{Kind, Source};
+use crate::client::{Item, Records, StreamError, Subscription, since_boot};
+
+/// Maximum number of records that are decoded ahead. An entry may hold millions of empty ones.
+const DECODED_MAX: usize = 16_384;
+
+/// The records that a consumer may deliver during one [tenure](super::progress::Progress::tenure).
+#[derive(Debug)]
+pub(super) struct Reading {
+    pub(super) tenure: u64,
+    /// When the session of the consumer's lock expires.
+    lease_end: Option<watch::Receiver<Duration>>,
+    subscription: Subscription,
+    decoded: VecDeque<Delivery>,
+    /// The item after the decoded records, if it was taken from the subscription already.
+    peeked: Option<Result<Item, StreamError>>,
+}
+
+impl Reading {
+    pub(super) fn new(
+        subscription: Subscription,
+        tenure: u64,
+        lease_end: Option<watch::Receiver<Duration>>,
+    ) -> Reading {
+        Reading { tenure, lease_end, subscription, decoded: VecDeque::new(), peeked: None }
+    }
+
+    /// Whether the lock has expired. The clock tells that sooner than a task can, after a pause.
+    pub(super) fn has_expired(&self) -> bool {
+        self.lease_end.as_ref().is_some_and(|end| *end.borrow() <= since_boot())
+    }
+
+    /// The offset at which the subscription began.
+    pub(super) fn start(&self) -> u64 {
+        self.subscription.from()
+    }
+
+    /// The next record, if it has arrived and no other item comes before it.
+    pub(super) fn try_next(&mut self, source: &Source) -> Option<Delivery> {
+        if self.decoded.is_empty() {
+            match self.peeked.take().or_else(|| self.subscription.try_next()) {
+                Some(Ok(Item::Records(records))) => self.decode(records, source),
+                other => self.peeked = other,
+            }
+        }
+        self.decoded.pop_front()
+    }
+
+    /// Waits for the next item. Only after [`Reading::try_next`] has returned `None`.
+    pub(super) async fn next_item(&mut self) -> Option<Result<Item, StreamError>> {
+        match self.peeked.take() {
+            Some(item) => Some(item),
+            None => self.subscription.next().await,
+        }
+    }
+
+    pub(super) fn decode(&mut self, records: Records, source: &Source) {
+        let mut stream = (source.kind == Kind::Stream).then(|| source.name.clone());
+        let mut partition = 0;
+
+        let mut iter = records.iter();
+        while self.decoded.len() < DECODED_MAX
+            && let Some(record) = iter.next()
+        {
+            if source.kind != Kind::Stream && iter.stream() != stream.as_deref() {
+                stream = iter.stream().map(Arc::from);
+                partition = stream.as_deref().map_or(0, |stream| partition_of(&source.name, stream));
+            }
+
+            let stream_offset = if source.kind == Kind::Stream { Some(record.offset) } else { iter.stream_offset() };
+            let passed = match stream_offset {
+                Some(offset) if source.kind == Kind::Topic => (partition, offset + 1),
+                _ => (0, record.offset + 1),
+            };
+            self.decoded.push_back(Delivery { record, stream: stream.clone(), stream_offset, passed });
+        }
+
+        if records.len() > DECODED_MAX {
+            self.peeked = Some(Ok(Item::Records(Records { from: records.from + DECODED_MAX as u64, ..records })));
+        }
+    }
+}
