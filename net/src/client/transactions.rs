@@ -150,6 +150,10 @@ impl Transaction {
         self.with(Line::Lock(held.fence()))
     }
 
+    pub(super) fn has_same_lines(&self, other: &Transaction) -> bool {
+        self.lines == other.lines && self.topic_lines == other.topic_lines && self.invalid == other.invalid
+    }
+
     fn check(&self) -> Result<(), Failure> {
         match &self.invalid {
             Some(failure) => Err(failure.clone()),

@@ -84,6 +84,7 @@ async fn options_that_make_no_sense_are_refused() {
     for builder in [
         billing(&client).after(position),
         billing(&client).start(Start::Snapshot("state".into())),
+        client.consumer().cursor("log").start(Start::Time(u64::MAX)),
         client.consumer().manual(),
         client.consumer().exclusive("lock", HOUR),
     ] {
@@ -189,6 +190,27 @@ async fn a_moved_cursor_ends_its_consumer() {
 
     assert_eq!(failure(&mut consumer).await.code(), ErrorCode::Conflict);
     assert_eq!(stored(&client).await, Some(1));
+
+    let mut consumer = billing(&client).await.unwrap();
+    client.stream("orders").cursor("billing").remove().await.unwrap();
+    assert_eq!(failure(&mut consumer).await.code(), ErrorCode::Conflict);
+}
+
+#[tokio::test]
+async fn a_commit_that_is_repeated_after_a_cancellation_is_stored_once() {
+    let (_dev, client) = with_orders().await;
+    let mut consumer = billing(&client).manual().await.unwrap();
+    let invoice = |text| Transaction::new().append("invoices", [text]);
+
+    next(&mut consumer).await;
+    assert!(poll!(pin!(consumer.commit_with(invoice("a")))).is_pending());
+    assert_eq!(consumer.commit_with(invoice("a")).await.unwrap().streams["invoices"].first, 0);
+
+    next(&mut consumer).await;
+    assert!(poll!(pin!(consumer.commit_with(invoice("b")))).is_pending());
+    assert_eq!(consumer.commit_with(invoice("b again")).await.unwrap_err().code(), ErrorCode::Usage);
+    assert_eq!(next(&mut consumer).await, "c");
+    assert_eq!(close_and_read(&client, "invoices").await, ["a", "b"]);
 }
 
 #[tokio::test]

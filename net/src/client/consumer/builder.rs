@@ -14,6 +14,10 @@ use super::source::{Begin, Kind, Source};
 use super::{Consumer, ConsumerState, Position, usage};
 use crate::client::cursors::store::CursorStore;
 use crate::client::{Client, ConsumeError, NamedStream, RequestError, Start};
+use crate::wall_clock::now_ms;
+
+/// How far a start may lie ahead of this host's clock, which may differ from the leader's.
+const CLOCK_SLACK_MS: u64 = 60_000;
 
 /// The options of a [`Consumer`]. Await it to start the consumer, which takes at most the client's
 /// timeout.
@@ -37,13 +41,15 @@ pub struct ConsumerBuilder {
 }
 
 impl Client {
-    /// A consumer of the whole log.
+    /// A consumer of the whole log. The gaps that trimmed, dropped and compacted streams leave in
+    /// the log are no loss for it, so consume a stream or topic to learn of that one's trims.
     pub fn consumer(&self) -> ConsumerBuilder {
         ConsumerBuilder::new(self.clone(), Kind::Log, "")
     }
 
     /// A consumer of all partitions of a topic, including those that are added later. Records are
-    /// delivered in log order, and have the log's offsets.
+    /// delivered in log order, and have the log's offsets. It does not end when partitions are
+    /// closed.
     pub fn topic_consumer(&self, topic: &str) -> ConsumerBuilder {
         ConsumerBuilder::new(self.clone(), Kind::Topic, topic)
     }
@@ -120,6 +126,9 @@ impl ConsumerBuilder {
         }
         if self.cursor.is_none() && (self.exclusive.is_some() || self.is_manual) {
             return Err(usage("`exclusive` and `manual` need a cursor"));
+        }
+        if self.cursor.is_some() && matches!(self.start, Start::Time(ms) if ms > now_ms() + CLOCK_SLACK_MS) {
+            return Err(usage("a cursor is an offset, and cannot start in the future"));
         }
         if matches!(self.start, Start::Snapshot(_) | Start::Stream { .. } | Start::Set { .. }) {
             return Err(usage("a consumer starts at an offset or a time; load a snapshot first, and give its offset"));

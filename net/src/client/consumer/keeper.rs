@@ -133,9 +133,15 @@ impl Keeper {
                 self.reload(store).await?;
             }
             if store.offsets() == before {
-                return Err(error.into_failure());
+                return Err(self.explain(error.into_failure()).await);
             }
         }
+    }
+
+    /// Turns a move's `not_found` into `conflict` if only the cursor is gone, and not its stream.
+    async fn explain(&self, failure: Failure) -> Failure {
+        let is_cursor_gone = failure.code == ErrorCode::NotFound && self.source.check_id().await.is_ok();
+        if is_cursor_gone { moved_cursor(&self.cursor) } else { failure }
     }
 
     fn publish(&self, store: &CursorStore) {
@@ -194,7 +200,7 @@ impl Keeper {
                     lost_fence = fence;
                     continue;
                 }
-                Err(failure) => return Err(failure),
+                Err(failure) => return Err(self.explain(failure).await),
             };
 
             store.adopt(&targets);

@@ -58,8 +58,14 @@ pub struct Consumer {
     reading: Option<Reading>,
     /// Set if the consumer has a cursor.
     keeper: Option<KeeperHandle>,
-    /// The answer to a `commit_with` that has not returned, because it was cancelled.
-    pending: Option<oneshot::Receiver<Result<Committed, Failure>>>,
+    /// A `commit_with` that has not returned, perhaps because it was cancelled.
+    pending: Option<PendingCommit>,
+}
+
+#[derive(Debug)]
+struct PendingCommit {
+    transaction: Transaction,
+    answer: oneshot::Receiver<Result<Committed, Failure>>,
 }
 
 #[derive(Debug)]
@@ -177,8 +183,9 @@ impl Consumer {
     /// `usage` without `manual`, and for the whole log, whose cursors no transaction can move.
     ///
     /// # Cancel safety
-    /// Once the future was polled, dropping it does not stop the transaction. The consumer's next
-    /// call waits for it, and ends the consumer if it was refused.
+    /// Once the future was polled, dropping it does not stop the transaction. Calling this again
+    /// with an equal transaction continues to wait for it, and another transaction is refused with
+    /// `usage`. Any other call first waits for it, and ends the consumer if it was refused.
     pub async fn commit_with(&mut self, transaction: Transaction) -> Result<Committed, ConsumeError> {
         if !self.is_manual() {
             return Err(usage("`commit_with` needs a cursor, and the option `manual`").into());
@@ -186,14 +193,24 @@ impl Consumer {
         if self.source.kind == Kind::Log {
             return Err(usage("no transaction can move a cursor of the whole log; consume a stream or a topic").into());
         }
+
+        // No record was delivered since a cancelled call, so a second transaction would store the
+        // results of the same records again.
+        let is_retry = self.pending.as_ref().map(|pending| pending.transaction.has_same_lines(&transaction));
+        if is_retry == Some(true) {
+            return Ok(self.await_commit().await?);
+        }
         self.settle_cancelled_commit().await?;
+        if is_retry == Some(false) {
+            return Err(usage("a cancelled `commit_with` has committed these records with another transaction").into());
+        }
 
         let (reply, answer) = oneshot::channel();
         if let Some((commits, _)) = self.keeper.as_ref().and_then(|keeper| keeper.channels.as_ref()) {
             // If the task has ended, the dropped reply says so.
-            let _ = commits.send(Commit { transaction, reply });
+            let _ = commits.send(Commit { transaction: transaction.clone(), reply });
         }
-        self.pending = Some(answer);
+        self.pending = Some(PendingCommit { transaction, answer });
         Ok(self.await_commit().await?)
     }
 
@@ -217,7 +234,7 @@ impl Consumer {
     }
 
     /// The consumer's state, for health checks and logs. It becomes `Live` only while the program
-    /// polls.
+    /// polls, and keeps its last value once [`Consumer::next`] has reported an error or the end.
     #[must_use]
     pub fn state(&self) -> watch::Receiver<ConsumerState> {
         self.source.state.subscribe()
@@ -292,12 +309,14 @@ impl Consumer {
     fn on_item(&mut self, item: Item) -> Result<(), Failure> {
         let Some(reading) = &self.reading else { return Ok(()) };
         let in_own_offsets = |next| (self.source.kind != Kind::Topic).then_some((0, next));
+        // A stream's cursor stays before a gap: at its beginning, it has missed no tombstone.
+        let in_log = |next| (self.source.kind == Kind::Log).then_some((0, next));
 
         let passed = match item {
-            Item::Progress { next_offset } => in_own_offsets(next_offset),
+            Item::Progress { next_offset } => in_log(next_offset),
             Item::CaughtUp { next_offset } => {
                 self.source.state.send_if_modified(become_live);
-                in_own_offsets(next_offset)
+                in_log(next_offset)
             }
             // A subscription from the beginning first reports the trims before its start.
             Item::Trimmed { to, .. } if to <= reading.start() || self.source.skips_trimmed => in_own_offsets(to),
@@ -333,7 +352,7 @@ impl Consumer {
 
     async fn await_commit(&mut self) -> Result<Committed, Failure> {
         let Some(pending) = &mut self.pending else { return Ok(Committed::default()) };
-        let answer = pending.await;
+        let answer = (&mut pending.answer).await;
         self.pending = None;
         if let Ok(answer) = answer {
             return answer;

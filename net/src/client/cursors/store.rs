@@ -10,9 +10,10 @@ use std::sync::Arc;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::partition_name;
 use graven_protocol::work::{CursorName, MoveCursor, MoveCursorOf, dropped_during_read};
-use graven_protocol::{ErrorCode, Failure};
+use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::task::JoinSet;
 
+use crate::client::calls::runtime::vanished;
 use crate::client::{Client, RequestError};
 use crate::task;
 
@@ -84,7 +85,7 @@ impl CursorStore {
             }
 
             let mut result = Ok(());
-            for (number, partition, moved) in moves.join_all().await {
+            for (number, partition, moved) in join_all(moves).await? {
                 self.partitions.extend(partition.map(|partition| (number, partition)));
                 result = result.and(moved);
             }
@@ -103,7 +104,7 @@ impl CursorStore {
             }
 
             // The other failures say nothing about rights: another instance may be running.
-            let mut failures = moves.join_all().await.into_iter().filter_map(Result::err);
+            let mut failures = join_all(moves).await?.into_iter().filter_map(Result::err);
             if let Some(forbidden) = failures.find(|failure| failure.code == ErrorCode::Forbidden) {
                 return Err(forbidden);
             }
@@ -192,6 +193,15 @@ impl Client {
         let info = self.stream(name).info().await.map_err(RequestError::into_failure)?;
         if info.is_some_and(|info| info.id == id) { Ok(()) } else { Err(dropped_during_read(name)) }
     }
+}
+
+/// Like [`JoinSet::join_all`], which would panic if the runtime ends meanwhile.
+async fn join_all<T: 'static>(mut tasks: JoinSet<T>) -> Result<Vec<T>, Failure> {
+    let mut results = Vec::new();
+    while let Some(result) = tasks.join_next().await {
+        results.push(result.map_err(|_| vanished(Outcome::Unknown))?);
+    }
+    Ok(results)
 }
 
 pub(crate) fn moved_cursor(name: &str) -> Failure {
