@@ -62,11 +62,13 @@ fn a_client_serves_loads_at_the_limits() {
     let began = Instant::now();
     let mut seed = seed();
     loop {
-        let mut child = isolated(env::current_exe().expect("this program"));
-        child.args(["--exact", &thread_name(), "--nocapture"]).env(IS_ROUND, "1").env("GRAVEN_SEED", seed.to_string());
-
         // The watchdog's deadline is per thread, so each round gets a new one.
-        let round = std::thread::spawn(move || finish_within(&mut child, b"", SCRIPT_PATIENCE));
+        let test = thread_name();
+        let round = std::thread::spawn(move || {
+            let mut child = isolated(env::current_exe().expect("this program"));
+            child.args(["--exact", &test, "--nocapture"]).env(IS_ROUND, "1").env("GRAVEN_SEED", seed.to_string());
+            finish_within(&mut child, b"", SCRIPT_PATIENCE)
+        });
         let report = round.join().expect("the round ends").expect(0).text();
         assert!(report.contains("1 passed"), "{report}");
         print!("{report}");
