@@ -5,11 +5,10 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::calls::runtime::vanished;
 use super::calls::{as_call, note_progress, progress};
@@ -33,8 +32,6 @@ struct State {
     waiters: VecDeque<oneshot::Sender<IdleSession>>,
     /// The last answer in any session that was opened or returned.
     progress: Instant,
-    /// The end of the backoff after a throttled opening.
-    next_opening: Instant,
 }
 
 /// A session in which no delayed write can take `next_sequence`, or a later number.
@@ -42,6 +39,18 @@ struct State {
 pub(crate) struct IdleSession {
     pub(crate) id: u64,
     pub(crate) next_sequence: u64,
+}
+
+impl IdleSession {
+    pub(crate) fn after_one_write(self) -> IdleSession {
+        IdleSession { next_sequence: self.next_sequence + 1, ..self }
+    }
+}
+
+/// A waiter's claim on a session. If the waiter is cancelled after it got one, that is passed on.
+struct Turn<'a> {
+    pool: &'a SessionPool,
+    receiver: oneshot::Receiver<IdleSession>,
 }
 
 /// A borrower's place among the waiters.
@@ -54,8 +63,7 @@ pub(crate) enum Priority {
 
 impl SessionPool {
     pub(crate) fn new(connections: Arc<ConnectionPool>) -> Arc<SessionPool> {
-        let now = Instant::now();
-        let state = State { idle: Vec::new(), waiters: VecDeque::new(), progress: now, next_opening: now };
+        let state = State { idle: Vec::new(), waiters: VecDeque::new(), progress: Instant::now() };
         Arc::new(SessionPool { connections, state: Mutex::new(state), opening: Arc::default() })
     }
 
@@ -73,13 +81,13 @@ impl SessionPool {
                 Priority::First => state.waiters.push_front(waiter),
                 Priority::Last => state.waiters.push_back(waiter),
             }
-            turn
+            Turn { pool: self, receiver: turn }
         };
 
         loop {
             let opened = tokio::select! {
                 biased;
-                Ok(session) = &mut turn => {
+                Ok(session) = &mut turn.receiver => {
                     note_progress(lock(&self.state).progress);
                     return Ok(session);
                 }
@@ -123,40 +131,26 @@ impl SessionPool {
     /// Opens one session for the first waiter. The request runs in a task of its own, so that its
     /// session is not lost if this caller gets another one first.
     async fn open_in_turn(self: &Arc<Self>) -> Result<(), Failure> {
-        let turn = async {
-            let guard = self.opening.clone().lock_owned().await;
-            while self.backoff_end() > Instant::now() {
-                sleep_until(self.backoff_end()).await;
-            }
-            guard
-        };
-        let guard = timeout_at(self.connections.deadline(), turn).await;
+        let guard = timeout_at(self.connections.deadline(), self.opening.clone().lock_owned()).await;
         let guard = guard.map_err(|_| self.connections.timed_out(false))?;
 
         let opening = self.connections.runtime.spawn(as_call(progress(), self.clone().open(guard)));
         opening.await.unwrap_or_else(|_| Err(vanished(Outcome::Refused)))
     }
 
-    /// When the next session may be opened. The backoff ends early if no session comes back.
-    fn backoff_end(&self) -> Instant {
-        let state = lock(&self.state);
-        state.next_opening.min(state.progress + self.connections.timeout / 4)
-    }
-
     async fn open(self: Arc<Self>, _turn: OwnedMutexGuard<()>) -> Result<(), Failure> {
-        let began = Instant::now();
         let id = self.connections.open_session().await?;
-
-        // A client whose sessions keep coming back leaves most of its name's rate to the clients
-        // that have none.
-        let mut state = lock(&self.state);
-        if state.progress > began {
-            state.next_opening = Instant::now() + BACKOFF_FACTOR * began.elapsed().saturating_sub(UNTHROTTLED);
-        }
-        drop(state);
-
         self.put(IdleSession { id, next_sequence: 1 }, Instant::now());
         Ok(())
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.receiver.close();
+        if let Ok(session) = self.receiver.try_recv() {
+            self.pool.put(session, progress());
+        }
     }
 }
 
@@ -172,8 +166,3 @@ impl ConnectionPool {
         Err(Failure { outcome: Outcome::Refused, ..failure })
     }
 }
-
-/// An opening that takes longer than this was probably throttled: it needs only one commit.
-const UNTHROTTLED: Duration = Duration::from_millis(100);
-/// The backoff as a multiple of the throttling. A fifth of a busy name's clients then wait at once.
-const BACKOFF_FACTOR: u32 = 4;

@@ -21,7 +21,7 @@ use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::time::{Instant, sleep};
 
-use super::calls::progress;
+use super::calls::{as_call, progress};
 use super::session_pool::{IdleSession, Priority};
 use super::{Batch, Client, Held, Inner, IntoBatch, RequestError};
 
@@ -217,12 +217,16 @@ impl Inner {
     }
 
     /// Sends a transaction in a borrowed session, and in another one if that had expired.
-    async fn commit(&self, lines: Vec<(u32, Line)>) -> Result<Committed, Failure> {
+    async fn commit(self: &Arc<Self>, lines: Vec<(u32, Line)>) -> Result<Committed, Failure> {
         let mut request = Transact { retry: Retry::Never, lines };
         let give_up = Instant::now() + self.pool.timeout;
         loop {
             let session = self.sessions.idle.take(Priority::Last).await?;
-            match self.transact_in(session.id, session.next_sequence, &mut request).await {
+            let mut abandoned = Abandoned { inner: self, session: Some(session) };
+            let answer = self.transact_in(session, &mut request).await;
+            abandoned.session = None;
+
+            match answer {
                 Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, .. })
                     if Instant::now() < give_up =>
                 {
@@ -258,21 +262,18 @@ impl Inner {
     /// Sends a transaction in `session`. After a lost answer, asks under the same sequence
     /// number until the transaction has either committed, or never can.
     async fn settle_in(&self, session: IdleSession, lines: Vec<(u32, Line)>) -> Result<Committed, Failure> {
-        let IdleSession { id, next_sequence } = session;
         let mut request = Transact { retry: Retry::Never, lines };
-        let mut failure = match self.transact_in(id, next_sequence, &mut request).await {
+        let mut failure = match self.transact_in(session, &mut request).await {
             Err(failure) if failure.outcome == Outcome::Unknown && failure.code != ErrorCode::SessionExpired => {
                 Failure { code: ErrorCode::Unavailable, ..failure }
             }
             settled => return settled,
         };
 
-        // An empty transaction takes the sequence number, unless the real one has.
-        request.lines.clear();
         while self.pool.is_outage(&failure) {
-            match self.run(&request).await {
-                Ok(TransactReply::Repeated(committed)) => return Ok(committed),
-                Ok(_) => return Err(Failure::refused(ErrorCode::Unavailable, "the transaction has not arrived")),
+            match self.cancel_in(session).await {
+                Ok(Some(committed)) => return Ok(committed),
+                Ok(None) => return Err(Failure::refused(ErrorCode::Unavailable, "the transaction has not arrived")),
                 Err(next) => failure = next,
             }
             sleep(RETRY_AFTER).await;
@@ -309,14 +310,13 @@ impl Inner {
 
     /// Sends a transaction with the session's next sequence number. The session is kept for reuse
     /// only if no delayed attempt of this transaction can still reach the leader.
-    async fn transact_in(&self, session: u64, sequence: u64, request: &mut Transact) -> Result<Committed, Failure> {
+    async fn transact_in(&self, session: IdleSession, request: &mut Transact) -> Result<Committed, Failure> {
         use ErrorCode::{SessionExpired, Timeout, Unavailable};
-        let keep = |next_sequence| self.sessions.idle.put(IdleSession { id: session, next_sequence }, progress());
 
-        request.retry = Retry::Session { session, sequence };
+        request.retry = Retry::Session { session: session.id, sequence: session.next_sequence };
         let failure = match self.run(request).await {
             Ok(TransactReply::Committed(committed) | TransactReply::Repeated(committed)) => {
-                keep(sequence + 1);
+                self.sessions.idle.put(session.after_one_write(), progress());
                 return Ok(committed);
             }
             Ok(other) => return Err(Failure::unexpected(&other)),
@@ -326,20 +326,39 @@ impl Inner {
         match (failure.outcome, failure.code) {
             (_, SessionExpired) | (Outcome::Unknown, Unavailable | Timeout) => Err(failure),
             (Outcome::Refused, _) => {
-                keep(sequence);
+                self.sessions.idle.put(session, progress());
                 Err(failure)
             }
-            // The outcome is unknown: a delayed earlier attempt may still commit. Sending an empty
-            // transaction with the same sequence number settles the outcome: either the earlier
-            // attempt has committed, or it never can.
-            (Outcome::Unknown, _) => {
-                match self.run(&Transact { retry: request.retry.clone(), lines: Vec::new() }).await {
-                    Ok(TransactReply::Repeated(committed)) => Ok(committed),
-                    Ok(_) => Err(Failure { outcome: Outcome::Refused, ..failure }),
-                    Err(_) => Err(failure),
-                }
-            }
+            // A delayed earlier attempt may still commit.
+            (Outcome::Unknown, _) => match self.cancel_in(session).await {
+                Ok(Some(committed)) => Ok(committed),
+                Ok(None) => Err(Failure { outcome: Outcome::Refused, ..failure }),
+                Err(_) => Err(failure),
+            },
         }
+    }
+
+    /// Settles the transaction that has the session's next sequence number: an empty one takes that
+    /// number. Returns the result of the real one if it has committed; otherwise it never can.
+    async fn cancel_in(&self, session: IdleSession) -> Result<Option<Committed>, Failure> {
+        let retry = Retry::Session { session: session.id, sequence: session.next_sequence };
+        let reply = self.run(&Transact { retry, lines: Vec::new() }).await?;
+        self.sessions.idle.put(session.after_one_write(), progress());
+        Ok(if let TransactReply::Repeated(committed) = reply { Some(committed) } else { None })
+    }
+}
+
+/// Recovers the session of a transaction whose call is cancelled, because sessions are scarce.
+struct Abandoned<'a> {
+    inner: &'a Arc<Inner>,
+    session: Option<IdleSession>,
+}
+
+impl Drop for Abandoned<'_> {
+    fn drop(&mut self) {
+        let Some(session) = self.session else { return };
+        let inner = self.inner.clone();
+        self.inner.pool.runtime.spawn(as_call(Instant::now(), async move { inner.cancel_in(session).await }));
     }
 }
 

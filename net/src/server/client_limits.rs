@@ -91,6 +91,8 @@ struct Client {
     tcp_connections: usize,
     subscriptions: usize,
     session_rate: TokenBucket,
+    /// A single permit, so that requests wait for that rate in the order of their arrival.
+    session_turn: Arc<Semaphore>,
     request_rate: TokenBucket,
     refusal_rate: TokenBucket,
     /// The earliest time at which the node may next read from one of this client's append streams.
@@ -126,6 +128,7 @@ impl Client {
             tcp_connections: 0,
             subscriptions: 0,
             session_rate: TokenBucket::new(SESSIONS_PER_SECOND, SESSIONS_BURST, now),
+            session_turn: Arc::new(Semaphore::new(1)),
             request_rate: TokenBucket::new(REQUESTS_PER_SECOND, REQUESTS_PER_SECOND, now),
             refusal_rate: TokenBucket::new(REFUSALS_PER_SECOND, REFUSALS_BURST, now),
             next_read: now,
@@ -279,9 +282,19 @@ impl ClientLimits {
         Some(self.reserve(name, Resource::Window(bytes)))
     }
 
+    /// Waits until the client may open an append session. The order is fair, so a new process gets
+    /// its first session although others with its name keep asking for more.
+    pub(super) async fn admit_session(&self, name: &Arc<str>) {
+        let turn = lock(&self.state).client(name, &self.totals).session_turn.clone();
+        let _turn = turn.acquire().await;
+        while let Err(wait) = self.open_session(name) {
+            tokio::time::sleep(wait).await;
+        }
+    }
+
     /// Applies the client's rate limit for new append sessions. Either admits one session, or
     /// returns how long the client must wait.
-    pub(super) fn open_session(&self, name: &Arc<str>) -> Result<(), Duration> {
+    fn open_session(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
         let client = state.client(name, &self.totals);
@@ -499,6 +512,26 @@ mod tests {
         assert!((SESSIONS_BURST as usize..SESSIONS_BURST as usize + 20).contains(&opened), "{opened}");
         assert!(limits.open_session(&greedy).is_err_and(|wait| wait <= Duration::from_secs(1)));
         assert!(limits.open_session(&other).is_ok());
+    }
+
+    #[tokio::test]
+    async fn throttled_sessions_are_admitted_in_the_order_of_their_requests() {
+        let limits = limits(1, 1, 0);
+        let (name, _) = names();
+        while limits.open_session(&name).is_ok() {}
+
+        let admitted = Mutex::new(Vec::new());
+        let admit = async |number| {
+            limits.admit_session(&name).await;
+            lock(&admitted).push(number);
+        };
+        let greedy = async {
+            for _ in 0..3 {
+                admit(0).await;
+            }
+        };
+        tokio::join!(biased; greedy, admit(1), admit(2));
+        assert_eq!(lock(&admitted).last(), Some(&0), "the greedy caller has overtaken the others");
     }
 
     #[test]

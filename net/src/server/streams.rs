@@ -126,9 +126,7 @@ pub(super) async fn answer<S: Service>(context: &ServerContext<S>, caller: Calle
         return Response::Failed(failure);
     }
     if request == Request::OpenSession {
-        while let Err(wait) = context.client_limits.open_session(&caller.name) {
-            tokio::time::sleep(wait).await;
-        }
+        context.client_limits.admit_session(&caller.name).await;
     }
 
     // A lease renewal takes no concurrency permit, because the same client's slow requests could

@@ -1,22 +1,28 @@
-//! Handlers that cancel each call after a few milliseconds, while the cluster is down.
+//! Handlers that cancel each call after a few milliseconds, while the cluster is down or frozen.
 
 use std::time::Duration;
 
-use graven::{AppendOptions, Client, Consistency, If, NamedStream, Session, TopicWriter, Transaction};
+use graven::{
+    AppendOptions, Client, Consistency, If, NamedStream, Session, StreamAttributes, TopicWriter, Transaction,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::footprint::Footprint;
 use super::{Stage, TIMEOUT};
+use crate::common::signal;
+use crate::findings::locked;
 
 const HANDLERS: usize = 20;
 const CALLS: usize = 100;
+const REFUSING_STREAMS: usize = 64;
 const RECORD_BYTES: usize = 200_000;
-/// Two windows of sent appends, the calls in flight, and memory that the allocator keeps. The tasks
-/// are the releases of cancelled claims, and the dials.
-const ALLOWED: Footprint = Footprint { memory_mib: 64, tasks: 160, descriptors: 8 };
+/// Three windows of sent appends, the calls in flight, and memory that the allocator keeps. The
+/// tasks release cancelled claims, wait in lanes, and dial.
+const ALLOWED: Footprint = Footprint { memory_mib: 64, tasks: 240, descriptors: 8 };
 
 #[derive(Debug, Clone, Copy)]
 enum Call {
@@ -24,6 +30,8 @@ enum Call {
     Stream,
     NewHandle,
     Topic,
+    /// To the refusing stream with this index.
+    AfterRefusal(usize),
     Conditional,
     Transaction,
     Put,
@@ -37,6 +45,8 @@ const OTHERS: [Call; 5] = [Call::NewHandle, Call::Conditional, Call::Transaction
 struct Service {
     client: Client,
     uploads: NamedStream,
+    /// Streams that have each refused an append.
+    refusing: Vec<NamedStream>,
     topic: TopicWriter,
     session: Session,
 }
@@ -44,10 +54,14 @@ struct Service {
 pub(super) async fn run(stage: &mut Stage) {
     let client = stage.connect(6 * TIMEOUT).await;
     let session = client.session(60 * TIMEOUT).await.expect("a session");
-    let service = Service { uploads: client.stream("uploads"), topic: client.topic_writer("topic"), session, client };
+    let refusing = refuse_once(&client).await;
+    let topic = client.topic_writer("topic");
+    let service = Service { uploads: client.stream("uploads"), refusing, topic, session, client };
     service.call_each_kind(stage).await;
 
-    stage.with_cluster(|dev| dev.kill("n1")).await;
+    let is_frozen = stage.rng.random();
+    let node = locked(&stage.dev).node_pid("n1").expect("the node runs");
+    stage.with_cluster(move |dev| if is_frozen { signal(node, Signal::STOP) } else { dev.kill("n1") }).await;
     let before = Footprint::now();
     let mut handlers = JoinSet::new();
     for _ in 0..HANDLERS {
@@ -64,7 +78,7 @@ pub(super) async fn run(stage: &mut Stage) {
     let newcomer = Client::lazy(stage.config(6 * TIMEOUT)).expect("a client");
     let _ = timeout(Duration::from_millis(50), newcomer.append(vec!["cancelled"; 1000])).await;
 
-    stage.with_cluster(|dev| dev.start_node("n1")).await;
+    stage.with_cluster(move |dev| if is_frozen { signal(node, Signal::CONT) } else { dev.start_node("n1") }).await;
     service.call_each_kind(stage).await;
     newcomer.append(["last"]).await.expect("appended");
     let stored = newcomer.bounds(Consistency::Linearizable, None).await.expect("bounds").next_offset;
@@ -73,14 +87,24 @@ pub(super) async fn run(stage: &mut Stage) {
     }
 }
 
+async fn refuse_once(client: &Client) -> Vec<NamedStream> {
+    let json = StreamAttributes { content_type: "application/json".into(), ..StreamAttributes::default() };
+    let streams: Vec<_> = (0..REFUSING_STREAMS).map(|number| client.stream(&format!("events-{number}"))).collect();
+    for stream in &streams {
+        stream.create(json.clone()).await.expect("created");
+        stream.append(["{"]).await.expect_err("not JSON");
+    }
+    streams
+}
+
 impl Service {
     async fn call_each_kind(&self, stage: &Stage) {
         // An append comes first, because it outlasts a connection that the outage has ended.
         self.uploads.append(["small"]).await.expect("appended");
         self.client.get("key").await.expect("read");
 
-        for call in APPENDS.into_iter().chain(OTHERS) {
-            if let Err(error) = self.call(call, b"small".to_vec()).await {
+        for call in APPENDS.into_iter().chain([Call::AfterRefusal(0)]).chain(OTHERS) {
+            if let Err(error) = self.call(call, b"1".to_vec()).await {
                 stage.findings.add(format!("{call:?} has failed on a healthy cluster"), error);
             }
         }
@@ -88,10 +112,13 @@ impl Service {
 
     async fn cancel_calls(self, mut rng: StdRng) {
         for _ in 0..CALLS {
-            let kinds = if rng.random() { &APPENDS[..] } else { &OTHERS[..] };
-            let call = kinds[rng.random_range(0..kinds.len())];
+            let call = match rng.random_range(0..4) {
+                0 => APPENDS[rng.random_range(0..APPENDS.len())],
+                1 => Call::AfterRefusal(rng.random_range(0..REFUSING_STREAMS)),
+                _ => OTHERS[rng.random_range(0..OTHERS.len())],
+            };
             let patience = Duration::from_millis(rng.random_range(0..20));
-            let _ = timeout(patience, self.call(call, vec![b'x'; RECORD_BYTES])).await;
+            let _ = timeout(patience, self.call(call, vec![b'1'; RECORD_BYTES])).await;
         }
     }
 
@@ -101,6 +128,7 @@ impl Service {
             Call::Log => _ = self.client.append([record]).await?,
             Call::Stream => _ = self.uploads.append([record]).await?,
             Call::NewHandle => _ = self.client.stream("uploads").append([record]).await?,
+            Call::AfterRefusal(index) => _ = self.refusing[index].append([record]).await?,
             Call::Topic => _ = self.topic.append([record]).await?,
             Call::Conditional => _ = self.client.append_with([record], fenced).await?,
             Call::Transaction => _ = self.client.transact(Transaction::new().append("uploads", [record])).await?,

@@ -11,11 +11,13 @@
 //!
 //! - The window shrinks by half of the resent appends, and grows by one with each acknowledgement.
 //! - The refused stream is *quarantined*: it gets a lane of its own, which starts with one append
-//!   in flight. It returns to the shared lane when that window has grown to its full size.
+//!   in flight. That window grows by at most a quarter with each round, and halves with each
+//!   refusal. The stream returns to the shared lane when the window has its full size.
 
 mod backlog;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
 use graven_protocol::Failure;
@@ -24,7 +26,7 @@ use tokio::time::Instant;
 
 use self::backlog::Backlog;
 use super::Call;
-use super::session::{Leftovers, Session, WINDOW_GROUPS};
+use super::session::{Leftovers, Load, Session, WINDOW_GROUPS};
 use super::sessions::Sessions;
 use crate::client::calls::as_call;
 use crate::client::connection::pool::ConnectionPool;
@@ -34,6 +36,7 @@ use crate::lock::lock;
 /// Maximum number of quarantined streams, and so of their sessions. Further streams with refusals
 /// stay in the shared lane.
 const QUARANTINED_MAX: usize = 64;
+const QUARANTINES: RangeInclusive<LaneId> = LaneId::Quarantine(0)..=LaneId::Quarantine(u64::MAX);
 
 /// All lanes of a client.
 #[derive(Debug)]
@@ -121,9 +124,11 @@ impl Lanes {
         }
 
         let number = state.take_ticket();
+        let is_admitted =
+            self.sessions.is_stream_open() && state.fits_full_window(id, &call, self.sessions.window_bytes);
         let lane = state.lane(id);
         let mut ticket = None;
-        if self.sessions.is_stream_open() && lane.fits_full_window(&call, self.sessions.window_bytes) {
+        if is_admitted {
             lane.backlog.push_admitted(number, call);
         } else {
             lane.backlog.push_waiting(number, call);
@@ -269,7 +274,11 @@ impl Lanes {
             state.lane(id).backlog.push_resend(number, call);
         }
         let lane = state.lane(id);
-        lane.window = leftovers.window;
+        lane.window = match id {
+            LaneId::Quarantine(_) if leftovers.refused_stream.is_some() => lane.window.div_ceil(2),
+            LaneId::Quarantine(_) => leftovers.window.min(lane.window + lane.window.div_ceil(4)),
+            LaneId::Log | LaneId::Streams => leftovers.window,
+        };
         lane.progress = lane.progress.max(Some(leftovers.progress));
 
         let (stream, target) = match (id, leftovers.refused_stream) {
@@ -293,21 +302,25 @@ impl Lanes {
     }
 }
 
-impl Lane {
+impl State {
     /// Whether only an earlier refusal or expiry keeps `call` from being sent at once. Another
-    /// call's fate must not decide whether dropping this one withdraws it.
-    fn fits_full_window(&self, call: &Call, window_bytes: usize) -> bool {
-        if self.backlog.has_waiting() || (self.session.is_none() && self.progress.is_none()) {
+    /// call's fate must not decide whether dropping this one withdraws it. All quarantined streams
+    /// share one such window, which bounds the records of cancelled calls.
+    fn fits_full_window(&self, id: LaneId, call: &Call, window_bytes: usize) -> bool {
+        let has_sent = |lane: &Lane| lane.session.is_some() || lane.progress.is_some();
+        if !self.lanes.get(&id).is_some_and(|lane| has_sent(lane) && !lane.backlog.has_waiting()) {
             return false;
         }
 
-        let in_flight = self.session.as_deref().map(Session::load).unwrap_or_default();
-        let load = self.backlog.admitted().fold(in_flight, |load, call| load.with(&call.append.batch));
+        let sharing = if let LaneId::Quarantine(_) = id { QUARANTINES } else { id..=id };
+        let mut load = Load::default();
+        for (_, lane) in self.lanes.range(sharing) {
+            let in_flight = lane.session.as_deref().map(Session::load).unwrap_or_default();
+            load = lane.backlog.admitted().fold(load.plus(in_flight), |load, call| load.with(&call.append.batch));
+        }
         load.has_room(&call.append.batch, WINDOW_GROUPS, window_bytes)
     }
-}
 
-impl State {
     fn lane_of(&self, stream: Option<u64>) -> LaneId {
         match stream {
             None => LaneId::Log,
@@ -330,7 +343,7 @@ impl State {
 
     /// Returns whether another stream can be quarantined. At the limit, releases an idle one.
     fn make_room_in_quarantine(&mut self) -> bool {
-        let mut quarantined = self.lanes.range(LaneId::Quarantine(0)..);
+        let mut quarantined = self.lanes.range(QUARANTINES);
         if quarantined.clone().count() < QUARANTINED_MAX {
             return true;
         }

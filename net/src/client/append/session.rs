@@ -111,7 +111,11 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn with(self, batch: &Batch) -> Load {
-        Load { appends: self.appends + 1, bytes: self.bytes + batch.len_bytes() }
+        self.plus(Load { appends: 1, bytes: batch.len_bytes() })
+    }
+
+    pub(crate) fn plus(self, other: Load) -> Load {
+        Load { appends: self.appends + other.appends, bytes: self.bytes + other.bytes }
     }
 
     /// Whether a window with this load can take `batch`. An empty window takes a batch of any size.

@@ -90,27 +90,27 @@ async fn expire_unanswered(pool: &ConnectionPool, sessions: &Sessions) {
 }
 
 async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
-    let mut views = pool.view();
-    let mut has_appended = false;
+    // Set while an idle writer wants its stream back, so that its next append is sent at once.
+    let mut reopen: Option<Backoff> = None;
     loop {
         // The previous append stream, if any, is gone. All unanswered appends must be resent on the
         // next stream.
         sessions.rewind();
+        let due = reopen.as_mut().map(|backoff| Instant::now() + backoff.next_pause());
         while !sessions.is_expected.swap(false, Ordering::Relaxed) && !sessions.has_work() {
             tokio::select! {
                 () = sessions.work.notified() => {}
-                // An idle writer follows the leader, so that its next append is sent at once.
-                Ok(()) = views.changed(), if has_appended => break,
+                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => break,
             }
         }
-        has_appended = true;
+        reopen.get_or_insert_with(reopen_backoff);
 
         if let Some(failure) = pool.fatal_leader_failure() {
             sessions.on_stream_lost();
             sessions.abort(&failure);
+            reopen = None;
             continue;
         }
-        views.mark_unchanged();
         let Ok(link) = pool.leader_link_for(TransportChoice::Appends).await else {
             // No leader is known yet. That is normal when a client starts.
             sessions.on_stream_lost();
@@ -121,6 +121,7 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             continue;
         };
 
+        let opened = Instant::now();
         let end = match link.tcp() {
             Some(tcp) => {
                 let (send, recv) = tcp.open_appends();
@@ -132,6 +133,9 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             },
         };
 
+        if opened.elapsed() > REOPEN_DELAY_MAX {
+            reopen = Some(reopen_backoff());
+        }
         if matches!(end, End::Lost | End::NotLeader(_)) {
             sessions.on_stream_lost();
         }
@@ -151,9 +155,16 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
                 }
             }
             End::Resend => pool.pause().await,
-            End::Refused(failure) => sessions.abort(&failure),
+            End::Refused(failure) => {
+                sessions.abort(&failure);
+                reopen = None;
+            }
         }
     }
+}
+
+fn reopen_backoff() -> Backoff {
+    Backoff::new(REOPEN_DELAY_MIN, REOPEN_DELAY_MAX)
 }
 
 /// Why the client stopped using an append stream. The reason decides what the client does next.
@@ -395,6 +406,9 @@ impl Progress {
 /// Mean time that an append stream stays on QUIC before the client dials TCP. The delay spares
 /// short-lived clients the handshake. It is randomised, so that many clients do not dial at once.
 const TCP_DELAY: Duration = Duration::from_secs(1);
+/// Minimum and maximum backoff before an idle writer reopens a lost append stream.
+const REOPEN_DELAY_MIN: Duration = Duration::from_millis(10);
+const REOPEN_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of chunks per read from the append stream: enough for a few hundred answers.
 const CHUNKS_PER_READ: usize = 16;
 /// Before a switch to another connection, the client stops sending and waits this long for

@@ -22,6 +22,8 @@ pub(super) struct Loan {
     refused_stream: Option<u64>,
     /// The sequence number that a refusal has left unused.
     refused_sequence: Option<u64>,
+    /// Whether the session's id is back in the pool.
+    has_ended: bool,
 }
 
 /// What a borrower gets back from a session that has ended.
@@ -68,12 +70,12 @@ impl Session {
         }
 
         let unused = state.failure.is_none().then_some(state.next_sequence);
-        let next_sequence = state.loan.as_ref()?.refused_sequence.or(unused)?;
+        let next_sequence = state.loan.as_ref().filter(|loan| !loan.has_ended)?.refused_sequence.or(unused)?;
         if state.last_in_doubt >= next_sequence {
             return None;
         }
 
-        state.loan = None;
+        state.loan.as_mut()?.has_ended = true;
         Some(IdleSession { id: state.id, next_sequence })
     }
 }
@@ -100,6 +102,7 @@ impl State {
             displaced,
             refused_stream: first.fence.filter(|_| !concerns_all),
             refused_sequence: first.sequence.filter(|_| is_usable),
+            has_ended: false,
         });
 
         self.in_flight = refused.into();
