@@ -530,8 +530,12 @@ mod tests {
                 admit(0).await;
             }
         };
-        tokio::join!(biased; greedy, admit(1), admit(2));
-        assert_eq!(lock(&admitted).last(), Some(&0), "the greedy caller has overtaken the others");
+
+        // All three are queued before the first is admitted, however fast the rate recovers.
+        let turn = lock(&limits.state).client(&name, &limits.totals).session_turn.clone();
+        let held = turn.acquire().await;
+        tokio::join!(biased; greedy, admit(1), admit(2), async { drop(held) });
+        assert_eq!(*lock(&admitted), [0, 1, 2, 0, 0]);
     }
 
     #[test]
