@@ -157,12 +157,20 @@ class Cluster:
         lines = Path(f"/proc/{self.processes[node].pid}/status").read_text().splitlines()
         return next(int(line.split()[1]) for line in lines if line.startswith(f"{field}:"))
 
+    def thread(self, node: str, name: str) -> Path | None:
+        """The directory in /proc of the node's thread with this name."""
+        for task in Path(f"/proc/{self.processes[node].pid}/task").iterdir():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                if (task / "comm").read_text() == f"{name}\n":
+                    return task
+        return None
+
     @contextlib.contextmanager
     def slow_disk(self, node: str, seconds: float, syncs: str = "1+") -> Iterator[None]:
         """Delays the syncs of a node's log; `syncs` selects some, in strace's notation."""
         need("strace")
-        tasks = Path(f"/proc/{self.processes[node].pid}/task").iterdir()
-        thread = next(task for task in tasks if (task / "comm").read_text() == "graven-log\n")
+        # A thread names itself when it first runs, which may be after the node is ready.
+        thread = wait_for(f"the log's thread of {node}", lambda: self.thread(node, "graven-log"))
         fault = f"--inject=fdatasync:delay_enter={round(seconds * 1e6)}:when={syncs}"
 
         command = ["strace", "-o/dev/null", f"-p{thread.name}", "--trace=fdatasync", fault]
