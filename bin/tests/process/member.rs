@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::common::{Dev, free_base_port, run, wait_for};
+use crate::common::{Dev, STEADY_LEADER, free_base_port, run, wait_for};
 
 /// Creates and starts a node that is not a member yet. Returns its address.
 pub(crate) fn new_node(dev: &mut Dev, name: &str) -> String {
@@ -68,7 +68,7 @@ fn what_would_lose_the_quorum_is_refused() {
 
 #[test]
 fn a_new_voter_has_the_snapshots_however_long_their_transfer_takes() {
-    let mut dev = Dev::start(1, &["snapshot.transfer_rate=1M"]);
+    let mut dev = Dev::start(1, &["snapshot.transfer_rate=1M", STEADY_LEADER]);
     dev.put_snapshot("orders", "0", &vec![7; 8 << 20]);
     let n2 = new_node(&mut dev, "n2");
 
