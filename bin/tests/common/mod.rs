@@ -239,7 +239,7 @@ impl Dev {
     ///
     /// A plain `cargo test` must fit into a small temporary directory, so its nodes get
     /// [`SMALL_SEGMENTS`]. With the feature `all-tests` they get [`MEDIUM_SEGMENTS`], and keep the
-    /// default size only in a long run.
+    /// default size only in a long run or a benchmark.
     pub(crate) fn start(nodes: u16, settings: &[&str]) -> Dev {
         let mut settings = settings.to_vec();
         if nodes > 1 && !settings.iter().any(|setting| setting.starts_with("raft.election_ms")) {
@@ -248,7 +248,7 @@ impl Dev {
         if !settings.iter().any(|setting| setting.starts_with("wal.segment_bytes")) {
             if !cfg!(feature = "all-tests") {
                 settings.push(SMALL_SEGMENTS);
-            } else if !is_long() {
+            } else if !is_long() && !std::env::args().any(|argument| argument == "--bench") {
                 settings.push(MEDIUM_SEGMENTS);
             }
         }
