@@ -30,7 +30,7 @@ enum Call {
     Stream,
     NewHandle,
     Topic,
-    /// To the refusing stream with this index.
+    /// An append to the stream with this index in `Service::refusing`.
     AfterRefusal(usize),
     Conditional,
     Transaction,

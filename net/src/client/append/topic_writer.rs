@@ -98,7 +98,7 @@ impl TopicWriter {
     /// is *unknown*; [`TopicWriter::split`] gives a result for each.
     ///
     /// # Cancel safety
-    /// As [`Client::append`], for each partition by itself. An append may also have to wait for the
+    /// The rules of [`Client::append`] apply to each partition. An append may also wait for the
     /// list of partitions.
     pub async fn append(&self, records: impl IntoBatch) -> Result<Vec<(u32, Ack)>, AppendError> {
         self.append_batch(records.into_batch()).await

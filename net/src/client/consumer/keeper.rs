@@ -223,7 +223,7 @@ impl Keeper {
         if store.explains(&found) { Ok(None) } else { Err(unknown(moved_cursor(&self.cursor))) }
     }
 
-    /// The fencing token for a transaction, if the consumer has a lock. After losing that, waits
+    /// Returns the fencing token for a transaction, if the consumer has a lock. After a loss, waits
     /// until it has the lock again, or until a successor has moved the cursor.
     async fn await_fence(&self, lost: Option<u64>) -> Result<Option<u64>, Failure> {
         while self.exclusive.is_some() {
