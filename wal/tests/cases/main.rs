@@ -9,6 +9,8 @@ mod bad_sectors;
 mod damage;
 #[cfg(feature = "all-tests")]
 mod find;
+#[cfg(target_os = "linux")]
+mod open_flags;
 mod overhead;
 mod recycle;
 mod repair;
