@@ -38,9 +38,9 @@ pub use reader::{Age, LogReader};
 pub use space::free_space::FreeSpace;
 pub use space::quota::Quota;
 pub use storage::disk::{
-    DIRECT_BYTES, Disk, DiskFile, DiskMap, Lease, LockError, RealDisk, RealFile, RealLock, WriteMode, is_full,
-    is_unreadable,
+    DIRECT_BYTES, Disk, DiskFile, DiskMap, Lease, LockError, RealDisk, RealLock, WriteMode, is_full, is_unreadable,
 };
+pub use storage::file::RealFile;
 #[doc(hidden)]
 pub use storage::owner;
 #[doc(hidden)]

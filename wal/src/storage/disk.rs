@@ -8,14 +8,12 @@ use std::fs::{File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSlice, Read, Seek, Write};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
-#[cfg(target_os = "linux")]
-use rustix::fs::FallocateFlags;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
@@ -23,8 +21,8 @@ use crate::storage::borrow::{BorrowPermit, ReadersLock, Sealed, WriterMark};
 #[cfg(target_os = "linux")]
 use crate::storage::btrfs;
 use crate::storage::direct::{direct_alignment, is_refusal, knows_direct, no_direct};
+use crate::storage::file::RealFile;
 use crate::storage::inode::names_file;
-use crate::storage::map::FileMap;
 use crate::storage::owner;
 use crate::storage::sync_watch::noted;
 
@@ -629,152 +627,6 @@ pub fn is_unreadable(error: &io::Error) -> bool {
     #[cfg(target_os = "linux")]
     let known = [known.as_slice(), &[Errno::UCLEAN, Errno::REMOTEIO]].concat();
     known.iter().any(|known| known.raw_os_error() == number)
-}
-
-/// A file opened by [`RealDisk`], accessed with `pread` and `pwritev`.
-#[derive(Debug)]
-pub struct RealFile {
-    file: File,
-    mode: WriteMode,
-}
-
-impl RealFile {
-    fn new(file: File, mode: WriteMode) -> RealFile {
-        RealFile { file, mode }
-    }
-
-    /// Writes a prefix of `slices`, and returns its length.
-    fn write_some(&self, at: u64, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        let write = || Ok(rustix::io::pwritev(&self.file, slices, at)?);
-        let written = write();
-
-        // Only on btrfs: a network file system may report the failure of an earlier write here.
-        #[cfg(target_os = "linux")]
-        if written.as_ref().is_err_and(btrfs::is_quota) && self.mode != WriteMode::Durable && btrfs::holds(&self.file) {
-            return btrfs::retry_on_quota(write);
-        }
-        written
-    }
-}
-
-/// Maximum number of slices in one vectored write on Linux and macOS (`IOV_MAX`).
-const MAX_SLICES: usize = 1024;
-
-impl DiskFile for RealFile {
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
-    }
-
-    fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<usize> {
-        let mut filled = 0;
-        while filled < into.len() {
-            match FileExt::read_at(&self.file, &mut into[filled..], at + filled as u64) {
-                Ok(0) => break,
-                Ok(read) => filled += read,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(filled)
-    }
-
-    fn write_vectored_at(&self, mut at: u64, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
-        // Each system call would be a sync of its own, which costs more than a copy.
-        if self.mode == WriteMode::Durable && slices.len() > MAX_SLICES {
-            let parts: Vec<&[u8]> = slices.iter().map(|slice| &**slice).collect();
-            return self.write_at(at, &parts.concat());
-        }
-
-        IoSlice::advance_slices(&mut slices, 0);
-        while !slices.is_empty() {
-            let count = slices.len().min(MAX_SLICES);
-            match self.write_some(at, &slices[..count]) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => {
-                    at += written as u64;
-                    IoSlice::advance_slices(&mut slices, written);
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-
-        match self.mode {
-            // On macOS, `O_DSYNC` does not flush the drive's cache.
-            WriteMode::Durable if cfg!(target_os = "macos") => self.sync_data(),
-            WriteMode::Durable => noted(Ok(())),
-            _ => Ok(()),
-        }
-    }
-
-    #[cfg(target_os = "macos")]
-    fn sync_data(&self) -> io::Result<()> {
-        // On macOS a plain fsync leaves the bytes in the drive's cache.
-        noted(rustix::fs::fcntl_fullfsync(&self.file).map_err(io::Error::from))
-    }
-
-    #[cfg(not(target_os = "macos"))]
-    fn sync_data(&self) -> io::Result<()> {
-        noted(self.file.sync_data())
-    }
-
-    #[cfg(target_os = "linux")]
-    fn write_back(&self, at: u64, len: u64) {
-        crate::storage::map::start_writing(&self.file, at, len);
-    }
-
-    fn hold(&self) -> io::Result<()> {
-        match rustix::fs::flock(&self.file, FlockOperation::NonBlockingLockShared) {
-            Err(Errno::WOULDBLOCK) => Err(io::ErrorKind::NotFound.into()),
-            // The file was removed after it was opened, and may have been truncated since.
-            _ if self.file.metadata()?.nlink() == 0 => Err(io::ErrorKind::NotFound.into()),
-            // Succeed even if `flock` is not supported. The shared lock only stops `give_back`,
-            // which truncates a removed file to free its space. Without `flock`, `give_back` cannot
-            // get its exclusive lock, and truncates nothing.
-            _ => Ok(()),
-        }
-    }
-
-    fn give_back(&self, from: u64) -> bool {
-        // Truncate only if the file has no directory entry left: it may have other hard links.
-        let is_unnamed = self.file.metadata().is_ok_and(|found| found.nlink() == 0);
-        // Readers that called `hold` have a shared lock, so the exclusive lock succeeds only if
-        // there is no such reader. No new reader can open a removed file.
-        let is_ours = || rustix::fs::flock(&self.file, FlockOperation::NonBlockingLockExclusive).is_ok();
-        is_unnamed && is_ours() && self.file.set_len(from).is_ok()
-    }
-
-    #[cfg(target_os = "linux")]
-    fn allocate(&self, len: u64) -> io::Result<()> {
-        if len == 0 {
-            return Ok(());
-        }
-        let allocate = || match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
-            // This file system lacks `fallocate`, so only set the length. The space is allocated
-            // later, when the segment is filled with zeros.
-            Err(Errno::OPNOTSUPP) if self.len()? < len => self.file.set_len(len),
-            Err(Errno::OPNOTSUPP) => Ok(()),
-            done => Ok(done?),
-        };
-
-        if btrfs::holds(&self.file) && self.len()? < len {
-            return btrfs::with_slack(&self.file, len, allocate);
-        }
-        allocate()
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    fn allocate(&self, len: u64) -> io::Result<()> {
-        if self.len()? < len { self.file.set_len(len) } else { Ok(()) }
-    }
-
-    fn map(&self, len: u64) -> io::Result<Arc<dyn DiskMap>> {
-        Ok(Arc::new(FileMap::new(&self.file, len, None)?))
-    }
-
-    fn map_borrowed(&self, len: u64, permit: BorrowPermit) -> io::Result<Arc<dyn DiskMap>> {
-        Ok(Arc::new(FileMap::new(&self.file, len, Some(permit))?))
-    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ pub(crate) mod borrow;
 pub(crate) mod btrfs;
 mod direct;
 pub(crate) mod disk;
+pub(crate) mod file;
 pub(crate) mod inode;
 pub(crate) mod map;
 #[doc(hidden)]
