@@ -24,6 +24,7 @@ use crate::storage::direct::{direct_alignment, is_refusal, knows_direct, no_dire
 use crate::storage::file::RealFile;
 use crate::storage::inode::names_file;
 use crate::storage::owner;
+use crate::storage::raw::O_DSYNC;
 use crate::storage::sync_watch::noted;
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
@@ -398,7 +399,7 @@ impl RealDisk {
         match mode {
             WriteMode::Buffered => {}
             WriteMode::Durable => {
-                options.custom_flags(rustix::fs::OFlags::DSYNC.bits() as i32);
+                options.custom_flags(O_DSYNC);
             }
             #[cfg(target_os = "linux")]
             WriteMode::Direct => {

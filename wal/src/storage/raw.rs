@@ -1,5 +1,5 @@
-//! Writes through a shared memory map, for `graven bench fsync`, which compares such writes with
-//! positional writes. The log does not write in this way.
+//! What `graven bench fsync` needs for its raw files: the log's flag for synchronous writes, and
+//! writes through a shared memory map. The log itself does not write through a map.
 //!
 //! A store into an unallocated part of the file allocates a block, and on a full disk the store
 //! raises SIGBUS, which ends the process. So the benchmark checks the free space first.
@@ -9,6 +9,10 @@ use std::fs::File;
 use std::io;
 
 use memmap2::{MmapOptions, MmapRaw};
+
+/// The flag of `open` that makes each write durable. On Linux, rustix's `OFlags::DSYNC` is
+/// `O_SYNC`, which also syncs the file's times and so commits the file system's journal.
+pub const O_DSYNC: i32 = libc::O_DSYNC;
 
 /// A writable shared memory map of a file, used only by the fsync benchmark.
 #[derive(Debug)]

@@ -6,9 +6,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use graven_wal::raw::MappedFile;
+use graven_wal::raw::{MappedFile, O_DSYNC};
 use graven_wal::{Disk, DiskFile, DiskMap, RealDisk, WriteMode};
-use rustix::fs::OFlags;
 
 use super::measure::{Stop, Target};
 use crate::error::{CliResult, Failure};
@@ -187,10 +186,10 @@ impl RawFile {
         options.read(true).write(true);
         let file = match self.method {
             Method::Fdatasync | Method::Msync => options.open(path)?,
-            Method::Dsync => options.custom_flags(OFlags::DSYNC.bits() as i32).open(path)?,
+            Method::Dsync => options.custom_flags(O_DSYNC).open(path)?,
             #[cfg(target_os = "linux")]
             Method::DirectDsync => {
-                let file = options.custom_flags((OFlags::DSYNC | OFlags::DIRECT).bits() as i32).open(path)?;
+                let file = options.custom_flags(O_DSYNC | rustix::fs::OFlags::DIRECT.bits() as i32).open(path)?;
                 self.unit = super::place::direct_unit(&file);
                 file
             }
