@@ -46,7 +46,7 @@ pub use storage::owner;
 #[doc(hidden)]
 pub use storage::raw;
 #[doc(hidden)]
-pub use storage::sync_watch::watch_syncs;
+pub use storage::sync_watch::{time_syncs, watch_syncs};
 pub use types::{
     Counters, HardState, Identity, LogBase, Options, PrepareState, ReaderStats, Recovered, RecoveryReport, SyncMethod,
     TermRun, WalStats, Waypoint,

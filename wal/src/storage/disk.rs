@@ -25,7 +25,7 @@ use crate::storage::file::RealFile;
 use crate::storage::inode::names_file;
 use crate::storage::owner;
 use crate::storage::raw::O_DSYNC;
-use crate::storage::sync_watch::noted;
+use crate::storage::sync_watch::watched;
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
 compile_error!(
@@ -528,7 +528,7 @@ impl Disk for RealDisk {
             Err(error) if lacks_descriptors(&error) => self.open_dir().upgrade().ok_or(error)?,
             opened => Arc::new(opened?),
         };
-        noted(dir.sync_all())
+        watched(|| dir.sync_all())
     }
 
     fn lock(&self, name: &str) -> Result<RealLock, LockError> {

@@ -15,7 +15,7 @@ use crate::storage::borrow::BorrowPermit;
 use crate::storage::btrfs;
 use crate::storage::disk::{DiskFile, DiskMap, WriteMode};
 use crate::storage::map::FileMap;
-use crate::storage::sync_watch::noted;
+use crate::storage::sync_watch::watched;
 
 /// A file opened by [`RealDisk`](crate::RealDisk), accessed with `pread` and `pwritev`.
 #[derive(Debug)]
@@ -27,6 +27,23 @@ pub struct RealFile {
 impl RealFile {
     pub(super) fn new(file: File, mode: WriteMode) -> RealFile {
         RealFile { file, mode }
+    }
+
+    fn write_all(&self, mut at: u64, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+        IoSlice::advance_slices(&mut slices, 0);
+        while !slices.is_empty() {
+            let count = slices.len().min(MAX_SLICES);
+            match self.write_some(at, &slices[..count]) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => {
+                    at += written as u64;
+                    IoSlice::advance_slices(&mut slices, written);
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Writes a prefix of `slices`, and returns its length.
@@ -64,44 +81,32 @@ impl DiskFile for RealFile {
         Ok(filled)
     }
 
-    fn write_vectored_at(&self, mut at: u64, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+    fn write_vectored_at(&self, at: u64, slices: &mut [IoSlice<'_>]) -> io::Result<()> {
         // Each system call would be a sync of its own, which costs more than a copy.
         if self.mode == WriteMode::Durable && slices.len() > MAX_SLICES {
             let parts: Vec<&[u8]> = slices.iter().map(|slice| &**slice).collect();
             return self.write_at(at, &parts.concat());
         }
 
-        IoSlice::advance_slices(&mut slices, 0);
-        while !slices.is_empty() {
-            let count = slices.len().min(MAX_SLICES);
-            match self.write_some(at, &slices[..count]) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => {
-                    at += written as u64;
-                    IoSlice::advance_slices(&mut slices, written);
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-
         match self.mode {
             // On macOS, `O_DSYNC` does not flush the drive's cache.
-            WriteMode::Durable if cfg!(target_os = "macos") => self.sync_data(),
-            WriteMode::Durable => noted(Ok(())),
-            _ => Ok(()),
+            WriteMode::Durable if cfg!(target_os = "macos") => {
+                self.write_all(at, slices).and_then(|()| self.sync_data())
+            }
+            WriteMode::Durable => watched(|| self.write_all(at, slices)),
+            _ => self.write_all(at, slices),
         }
     }
 
     #[cfg(target_os = "macos")]
     fn sync_data(&self) -> io::Result<()> {
         // On macOS a plain fsync leaves the bytes in the drive's cache.
-        noted(rustix::fs::fcntl_fullfsync(&self.file).map_err(io::Error::from))
+        watched(|| rustix::fs::fcntl_fullfsync(&self.file).map_err(io::Error::from))
     }
 
     #[cfg(not(target_os = "macos"))]
     fn sync_data(&self) -> io::Result<()> {
-        noted(self.file.sync_data())
+        watched(|| self.file.sync_data())
     }
 
     #[cfg(target_os = "linux")]
