@@ -478,8 +478,9 @@ pub(crate) fn take_base(fields: &mut Fields<'_>) -> Option<LogBase> {
 }
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
-    // ORing all bytes of a chunk is faster than searching for the first nonzero byte.
-    bytes.chunks(256).all(|piece| piece.iter().fold(0, |seen, byte| seen | byte) == 0)
+    // Slices are compared by `memcmp`, which is fast also in a build without optimisation.
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|piece| piece == &ZEROS[..piece.len()])
 }
 
 pub(crate) fn segment_name(id: u64) -> String {
