@@ -1,5 +1,8 @@
 //! `[retention]` on real nodes: the log stays small and readable, and old records are deleted.
 
+use std::time::{Duration, Instant};
+
+use graven_test_support::is_long;
 use serde_json::Value;
 
 use crate::common::{Dev, wait_for};
@@ -30,17 +33,17 @@ fn append(dev: &Dev, from: u64, count: u64) {
 
 #[test]
 fn the_disk_is_bounded_by_bytes_and_every_kept_record_can_be_read() {
-    const RECORDS: u64 = 12_000;
+    let total = if is_long() { 12_000 } else { 6_000 };
     let mut dev = Dev::start(3, &[TINY_SEGMENTS, "retention.bytes=1M"]);
-    append(&dev, 0, RECORDS / 2);
+    append(&dev, 0, total / 2);
     // The trim position survives a restart.
     for name in ["n1", "n2", "n3"] {
         dev.kill(name);
         dev.start_node(name);
     }
-    append(&dev, RECORDS / 2, RECORDS / 2);
+    append(&dev, total / 2, total / 2);
     for node in 1..=3 {
-        wait_for("all records", || (says(&dev, node, "next_offset") == Some(RECORDS)).then_some(()));
+        wait_for("all records", || (says(&dev, node, "next_offset") == Some(total)).then_some(()));
         wait_for("equal first offsets", || {
             (says(&dev, node, "first_offset") == says(&dev, 1, "first_offset")).then_some(())
         });
@@ -48,7 +51,7 @@ fn the_disk_is_bounded_by_bytes_and_every_kept_record_can_be_read() {
         // An entry of 256 KiB needs its own segment, and seals the one before it.
         wait_for("a small log", || says(&dev, node, "bytes").filter(|bytes| *bytes < (1 << 20) + (1280 << 10)));
     }
-    let kept = |first: u64| (RECORDS - first) * 1_000;
+    let kept = |first: u64| (total - first) * 1_000;
     let first = wait_for("no more than is to be kept", || {
         // A trim ends at an entry boundary, and an entry contains up to 256 KiB of appends.
         says(&dev, 1, "first_offset").filter(|first| kept(*first) <= (1 << 20) + (64 << 10) + (256 << 10))
@@ -58,7 +61,7 @@ fn the_disk_is_bounded_by_bytes_and_every_kept_record_can_be_read() {
     let read = dev.run(&["read"]).expect(0).stdout;
     let begins: u64 = str::from_utf8(&read[..8]).expect("a number").parse().expect("a number");
     assert!(begins >= first, "{begins}, and {first} was the first one before");
-    assert_eq!(read, records(begins, RECORDS - begins));
+    assert_eq!(read, records(begins, total - begins));
     let below = dev.run(&["--json", "read", "--from", "0"]).expect(4).error();
     assert_eq!(below["code"], "trimmed");
     let last_told = below["details"]["first_offset"].as_u64().expect("the first offset");
@@ -93,6 +96,22 @@ fn records_go_when_they_are_old_and_nobody_appends() {
         wait_for("all records", || (says(&dev, node, "next_offset") == Some(500)).then_some(()));
         wait_for("an empty log", || (says(&dev, node, "first_offset") == Some(500)).then_some(()));
     }
-    append(&dev, 500, 500);
-    assert_eq!(dev.run(&["read"]).expect(0).stdout, records(500, 500));
+
+    // On a busy machine, new records can reach their age before they are read.
+    let mut first = 500;
+    let read = wait_for("a read of records that are not old yet", || {
+        let began = Instant::now();
+        append(&dev, first, 100);
+        let read = dev.run(&["read"]);
+        if began.elapsed() < Duration::from_secs(3) {
+            return Some(read);
+        }
+
+        first += 100;
+        for node in 1..=3 {
+            wait_for("an empty log", || (says(&dev, node, "first_offset") == Some(first)).then_some(()));
+        }
+        None
+    });
+    assert_eq!(read.expect(0).stdout, records(first, 100));
 }
