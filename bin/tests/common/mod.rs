@@ -32,6 +32,9 @@ const CLIENT_PATIENCE: Duration = Duration::from_secs(60);
 /// a test sends only once can meet an election.
 pub(crate) const STEADY_LEADER: &str = "raft.election_ms=1000";
 
+/// At the default interval, heartbeats take much of the processor time of a cluster that waits.
+const FEW_HEARTBEATS: &str = "raft.heartbeat_ms=150";
+
 /// Segments of 1 MiB, so that little data fills many. A node then takes 20 MB instead of 200.
 pub(crate) const SMALL_SEGMENTS: &str = "wal.segment_bytes=1M";
 
@@ -200,7 +203,7 @@ pub(crate) fn now_ms() -> u64 {
 /// Most polls start a command, which takes CPU time from the nodes. The pauses grow with the
 /// waiting time.
 pub(crate) fn pause(begun: Instant) {
-    thread::sleep((begun.elapsed() / 8).clamp(Duration::from_millis(10), Duration::from_millis(250)));
+    thread::sleep((begun.elapsed() / 4).clamp(Duration::from_millis(20), Duration::from_millis(250)));
 }
 
 pub(crate) fn signal(pid: i32, signal: Signal) {
@@ -234,8 +237,8 @@ pub(crate) struct Dev {
 }
 
 impl Dev {
-    /// Starts a new cluster and waits for its `ready` line. Several nodes get [`STEADY_LEADER`],
-    /// unless `settings` has an election timeout.
+    /// Starts a new cluster and waits for its `ready` line. Several nodes get [`STEADY_LEADER`]
+    /// and [`FEW_HEARTBEATS`], unless `settings` has an election timeout.
     ///
     /// A plain `cargo test` must fit into a small temporary directory, so its nodes get
     /// [`SMALL_SEGMENTS`]. With the feature `all-tests` they get [`MEDIUM_SEGMENTS`], and keep the
@@ -243,7 +246,7 @@ impl Dev {
     pub(crate) fn start(nodes: u16, settings: &[&str]) -> Dev {
         let mut settings = settings.to_vec();
         if nodes > 1 && !settings.iter().any(|setting| setting.starts_with("raft.election_ms")) {
-            settings.push(STEADY_LEADER);
+            settings.extend([STEADY_LEADER, FEW_HEARTBEATS]);
         }
         if !settings.iter().any(|setting| setting.starts_with("wal.segment_bytes")) {
             if !cfg!(feature = "all-tests") {
