@@ -27,6 +27,9 @@ fn flags_of_writers(file: &Path) -> Vec<i32> {
             all.push(flags & SYNC_FLAGS);
         }
     }
+
+    // The segment's memory map has a duplicate of the writer's descriptor.
+    all.dedup();
     all
 }
 
