@@ -1,4 +1,5 @@
 """Node directories that the real cp, tar and rsync have copied: in two passes, and over newer directories.
+Also the space that a node takes after a sparse copy, a reflink, or a change of its segments' size.
 
 GRAVEN_SEED sets the first seed, and GRAVEN_SECONDS the time after which no seed begins.
 """
@@ -7,13 +8,16 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import time
 from collections.abc import Callable
+from pathlib import Path
 from random import Random
 
 from installation import Installation, blocks
+from refused_writes import fill
 
-from nodes import Cluster, need, wait_for
+from nodes import MIB, Cluster, Skipped, need, wait_for
 
 SETTINGS = "--set raft.election_ms=1000 --set wal.segment_bytes=512K"
 RECORD_BYTES = 16 << 10
@@ -27,6 +31,10 @@ OVERWRITING = (
     "rsync -aS --ignore-times {source} {target}",
 )
 COPIERS = (*OVERWRITING, "cp -au --sparse=always {source} {target}")
+SPARSE_COPIERS = ("cp -a --reflink=never --sparse=always {source} {target}", "rsync -aS {source} {target}")
+DATA = Path("hosts/n1/data")
+BALLAST = Path("hosts/ballast")
+FILE_SYSTEMS = ("mkfs.ext4 -q -b 4096 -m 0", "mkfs.xfs -q -m reflink=1")
 
 
 class Log:
@@ -185,15 +193,134 @@ def play(site: Installation, seed: int) -> None:
         log.check()
 
 
-def copied_directories(cluster: Cluster) -> None:
-    need("rsync", "tar")
-    seconds = float(os.environ.get("GRAVEN_SECONDS", 3600 if os.environ.get("GRAVEN_LONG") == "1" else 10))
-    deadline = time.monotonic() + seconds
+def free_bytes(site: Installation) -> int:
+    return int(site.must("sync -f hosts; df -B1 --output=avail hosts").split()[-1])
 
-    for seed in itertools.count(int(os.environ.get("GRAVEN_SEED", "0"))):
+
+def fail_to_create(site: Installation, random: Random) -> None:
+    """The disk has no room for the first node's segment, or for the second node's."""
+    before = free_bytes(site)
+    nodes = "--node n1=127.0.0.1:5470 --node n2=127.0.0.1:5480"
+    refusal = site.run(f"graven init --dir hosts/new {nodes} --set wal.segment_bytes={random.choice(('200M', '1G'))}")
+    assert "cannot allocate the first segment" in refusal.stderr, refusal.stderr
+
+    # XFS frees the blocks of a deleted file in the background.
+    wait_for("the space of a failed creation", lambda: free_bytes(site) > before - MIB, 10)
+    site.must("rmdir hosts/new")
+
+
+def move_sparsely(log: Log, random: Random) -> None:
+    site = log.site
+    site.stop("n1")
+    site.must(f"mkdir hosts/target; {copier(random, 'n1', 'hosts', 'hosts/target', SPARSE_COPIERS)}")
+    site.must("rm -r hosts/n1; mv hosts/target/n1 hosts; rmdir hosts/target")
+    segments = json.loads(site.must(f"graven wal inspect --json {DATA}"))["segments"]
+    sealed = {f"{segment['segment']}.seg" for segment in segments if segment["state"] == "sealed"}
+    writable = [file for pattern in ("*.seg", "*.reserve*", "cut", "released") for file in DATA.glob(pattern)]
+    site.start("n1")
+
+    for file in writable:
+        # The node may have deleted a reserve, or reused a segment.
+        with contextlib.suppress(FileNotFoundError):
+            found = file.stat()
+            assert file.name in sealed or found.st_blocks * 512 >= found.st_size, f"{file.name} has holes"
+
+
+def copy_by_reflink(log: Log, random: Random) -> None:
+    """A file that never changes stays shared with its copy."""
+    site = log.site
+    content = random.randbytes(MIB).hex()
+    site.must(f"graven snapshot put state --offset {len(log.records)} --timeout 60s", content)
+    site.stop("n1")
+    site.must("cp -a --reflink=always hosts/n1 hosts/copy")
+    site.start("n1")
+    log.check()
+
+    assert site.patiently("graven snapshot get -q state") == content
+    extents = site.must(f"filefrag -v {DATA}/snapshot-*")
+    assert "shared" in extents, f"the node has written the snapshot again: {extents}"
+    site.patiently("graven snapshot drop state")
+
+
+def enlarge_segments(log: Log, random: Random) -> None:
+    site = log.site
+    wait_for("the spare segments", lambda: len(list(DATA.glob("*.seg"))) > 30)
+    site.stop("n1")
+    segment_bytes = random.choice((2, 4)) * MIB
+    config = Path("hosts/n1/graven.toml")
+    config.write_text(re.sub(r"(?m)^segment_bytes = .*", f"segment_bytes = {segment_bytes}", config.read_text()))
+    site.start("n1")
+
+    # A node keeps 17 MiB ready, and a reserve. One more segment may have become the active one.
+    enlarged = site.run(f"find {DATA} -name '*.seg' -size {segment_bytes}c").stdout.split()
+    assert 0 < len(enlarged) <= 17 * MIB // segment_bytes + 3, f"{len(enlarged)} segments have the new size"
+
+
+def fill_and_trim(log: Log) -> None:
+    site = log.site
+    fill(BALLAST)
+    record = f"{'x' * 16 * RECORD_BYTES}\n"
+    while (appended := site.run("graven append --timeout 60s", record)).returncode == 0:
+        log.records.append(record)
+    assert appended.returncode == 4, appended.stderr
+    log.check()
+
+    log.first_offset = len(log.records)
+    site.patiently(f"graven trim --before {log.first_offset}")
+    BALLAST.unlink()
+    wait_for("an append", lambda: site.run("graven append --timeout 60s", record).returncode == 0)
+    log.records.append(record)
+
+
+def play_on_small_disk(site: Installation, seed: int) -> None:
+    random = Random(seed)
+    mkfs = FILE_SYSTEMS[seed % len(FILE_SYSTEMS)]
+    print(f"GRAVEN_SEED={seed}: {mkfs}")
+    if site.run(f"mkdir hosts; truncate -s 400M image; {mkfs} image; mount -o loop image hosts").returncode:
+        raise Skipped("the file system cannot be mounted")
+
+    named = os.environ.get("GRAVEN_STEPS")
+    if not named:
+        fail_to_create(site, random)
+    site.create(1, SETTINGS)
+    log = Log(site)
+
+    # A log of eight segments with a stream has reserves for its archive.
+    site.must("graven append --stream s --timeout 60s", "first\n")
+    log.records.append("first\n")
+    log.append(280)
+    wait_for("the archive's reserve", (DATA / "archive.reserve-3").exists)
+
+    steps = [move_sparsely, enlarge_segments, *([copy_by_reflink] if "reflink" in mkfs else [])]
+    for step in random.sample(steps, len(steps)):
+        if not named or step.__name__ in named.split(","):
+            print(f"  {step.__name__}")
+            step(log, random)
+            log.append(1)
+    fill_and_trim(log)
+    log.check()
+
+    site.stop("n1")
+    site.must("umount hosts")
+
+
+def play_seeds(cluster: Cluster, scenario: Callable[[Installation, int], None], seconds: float, seeds_min: int) -> None:
+    deadline = time.monotonic() + float(os.environ.get("GRAVEN_SECONDS", seconds))
+
+    for count, seed in enumerate(itertools.count(int(os.environ.get("GRAVEN_SEED", "0"))), start=1):
         with contextlib.closing(Installation(cluster.program.resolve())) as site:
-            play(site, seed)
+            scenario(site, seed)
         # The scenario's working directory is its own.
         site.must("rm -r ./*")
-        if time.monotonic() > deadline:
+        if count >= seeds_min and time.monotonic() > deadline:
             return
+
+
+def copied_directories(cluster: Cluster) -> None:
+    need("rsync", "tar")
+    play_seeds(cluster, play, 3600 if os.environ.get("GRAVEN_LONG") == "1" else 10, 1)
+
+
+def space_of_copies(cluster: Cluster) -> None:
+    need("rsync", "mkfs.ext4", "mkfs.xfs", "filefrag")
+    play_seeds(cluster, play_on_small_disk, 600 if os.environ.get("GRAVEN_LONG") == "1" else 0, len(FILE_SYSTEMS))

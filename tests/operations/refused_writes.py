@@ -34,14 +34,14 @@ def used_up_quota(cluster: Cluster) -> None:
     Trial(cluster, mount, fill).run()
 
 
-def fill() -> None:
+def fill(ballast: Path = BALLAST) -> None:
     """Takes all free space. A sync returns the space that the file system has reserved for pending writes."""
-    with contextlib.suppress(OSError), BALLAST.open("ab", buffering=0) as file:
+    with contextlib.suppress(OSError), ballast.open("ab", buffering=0) as file:
         for step in (16 * MIB, MIB, BLOCK_BYTES, BLOCK_BYTES):
             with contextlib.suppress(OSError):
                 while True:
-                    os.posix_fallocate(file.fileno(), BALLAST.stat().st_size, step)
-            shell(f"sync -f {BALLAST}")
+                    os.posix_fallocate(file.fileno(), ballast.stat().st_size, step)
+            shell(f"sync -f {ballast}")
 
         while True:
             file.write(bytes(BLOCK_BYTES))

@@ -49,6 +49,7 @@ SHORT = (
     texts.batch_is_a_maximum,
     procedures.procedures,
     copies.copied_directories,
+    copies.space_of_copies,
     removed_nodes.removed_nodes_are_no_voters,
     permissions.stray_file_changes_no_error,
     permissions.denied_files_are_no_damage,
