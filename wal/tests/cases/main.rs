@@ -6,6 +6,8 @@ mod common;
 
 mod apart;
 mod bad_sectors;
+#[cfg(target_os = "linux")]
+mod copies;
 mod damage;
 #[cfg(feature = "all-tests")]
 mod find;
@@ -14,6 +16,7 @@ mod open_flags;
 mod overhead;
 mod recycle;
 mod repair;
+mod room;
 mod running;
 mod salvage;
 mod standalone;
