@@ -278,12 +278,20 @@ pub enum InitError {
     Authority(#[from] AuthorityError),
     #[error(transparent)]
     Members(#[from] MembersError),
-    #[error("cannot make the data directory of {name}: {cause}")]
+    #[error("cannot make the data directory of {name}: {}", with_source(.cause))]
     Data {
         name: String,
         #[source]
         cause: CreateError,
     },
+}
+
+/// The message of `error`, followed by that of the operating system.
+fn with_source(error: &CreateError) -> String {
+    match error {
+        CreateError::Io { cause, .. } => format!("{error}: {cause}"),
+        _ => error.to_string(),
+    }
 }
 
 impl InitError {
@@ -330,7 +338,12 @@ impl NewCluster {
         builder.recursive(true).create(&self.dir).map_err(InitError::io("make", &self.dir))?;
         let staging = self.staging()?;
         let cluster = rand::random::<u128>();
-        stage(&staging, cluster)?;
+        if let Err(error) = stage(&staging, cluster) {
+            // The logs of the first nodes may have filled the disk. Best effort: the next run
+            // removes what is left.
+            let _ = fs::remove_dir_all(&staging);
+            return Err(error);
+        }
         Ok(self.put_in_place(&staging, cluster)?)
     }
 

@@ -1,5 +1,7 @@
 //! Creation of a new log.
 
+use std::io;
+
 use graven_frame::{Frame, Kind};
 
 use crate::error::CreateError;
@@ -32,18 +34,27 @@ pub(crate) fn create<D: Disk>(
     check_empty(disk)?;
 
     let bytes = first_segment(disk, identity, &options, first)?;
-    let io = |operation| move |cause| CreateError::Io { operation, cause };
     if disk.open(UNFINISHED, None).is_ok() {
         torn_tail::remove_if_unused(disk).map_err(io("remove an unfinished log"))?;
     }
     disk.remove_unfinished(UNFINISHED).map_err(io("remove an unfinished log"))?;
+
+    if let Err(error) = store_first_segment(disk, &options, &bytes) {
+        // Best effort: the next creation removes what is left.
+        let _ = remove_failed(disk);
+        return Err(error);
+    }
+    disk.sync_dir().map_err(io("sync the directory"))
+}
+
+/// Writes the first segment, and gives it its final name. The caller syncs the directory.
+fn store_first_segment<D: Disk>(disk: &D, options: &Options, bytes: &[u8]) -> Result<(), CreateError> {
     let file = disk.create(UNFINISHED, WriteMode::Buffered).map_err(io("create the first segment"))?;
     file.allocate(options.segment_bytes).map_err(io("allocate the first segment"))?;
-    file.write_at(0, &bytes).map_err(io("write the first segment"))?;
+    file.write_at(0, bytes).map_err(io("write the first segment"))?;
     file.sync_data().map_err(io("sync the first segment"))?;
 
     if options.sync == SyncMethod::Direct && !knows_direct(disk, UNFINISHED).map_err(io("open the first segment"))? {
-        disk.remove(UNFINISHED).map_err(io("remove the first segment"))?;
         return Err(CreateError::Config { setting: "sync", why: NO_DIRECT });
     }
 
@@ -53,8 +64,22 @@ pub(crate) fn create<D: Disk>(
 
     // The rename creates the log atomically: after a power failure there is either a complete first
     // segment or no log.
-    disk.rename(UNFINISHED, &segment_name(1)).map_err(io("name the first segment"))?;
-    disk.sync_dir().map_err(io("sync the directory"))
+    disk.rename(UNFINISHED, &segment_name(1)).map_err(io("name the first segment"))
+}
+
+/// Removes the files of a failed creation, which may have taken all free space.
+fn remove_failed<D: Disk>(disk: &D) -> io::Result<()> {
+    torn_tail::remove_if_unused(disk)?;
+
+    // The file for cut bytes must not stay alone: see `has_lost_its_segments`.
+    if disk.list()?.iter().any(|name| name == CUT_AREA) {
+        return Ok(());
+    }
+    disk.remove(UNFINISHED)
+}
+
+fn io(operation: &'static str) -> impl FnOnce(io::Error) -> CreateError {
+    move |cause| CreateError::Io { operation, cause }
 }
 
 /// Whether a directory without segments once held a log. During a creation, the file for cut bytes
