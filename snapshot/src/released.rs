@@ -12,6 +12,7 @@ use graven_frame::Chain;
 use graven_wal::{Disk, DiskFile, LogBase, WriteMode, is_unreadable};
 
 use crate::format::{is_sealed, push_crc};
+use crate::spare::{RESERVED_FILES, allocate_reserves};
 use crate::store::{CheckpointError, failed, remove_if_there, write_whole};
 
 /// The name of the file that records how far the log was compacted.
@@ -90,13 +91,17 @@ pub fn renew_released<D: Disk>(disk: &D, base: &LogBase) -> Result<(), Checkpoin
 }
 
 /// Creates and preallocates the file `released` if it is missing. Compaction must write to this
-/// file how far it deletes the log, and must work on a full disk too.
+/// file how far it deletes the log, and must work on a full disk too. Call this at each
+/// start: it also allocates the holes that a sparse copy has left in this file and in the reserve
+/// for checkpoints.
 ///
 /// Does nothing if the disk is already full; call this function again later.
 ///
 /// # Errors
 /// [`CheckpointError::Io`], except for a full disk.
 pub fn reserve<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
+    allocate_reserves(disk, &RESERVED_FILES);
+
     match disk.open(NAME, None) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
         opened => return opened.map(drop).map_err(failed("open", NAME)),

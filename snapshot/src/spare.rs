@@ -8,6 +8,7 @@ use std::io;
 
 use graven_wal::{Disk, DiskFile, WriteMode};
 
+use crate::released;
 use crate::store::{CheckpointError, failed, name_of, remove_if_there, stored};
 
 /// The name of the reserve file, which only occupies disk space. It is deleted to make room when a
@@ -36,6 +37,23 @@ pub fn keep_spare<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
 #[doc(hidden)]
 pub fn grow_spare<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
     needed_bytes(disk)?.map_or(Ok(()), |needed| grow_to_fit(disk, needed))
+}
+
+/// The files of this crate whose space a full disk relies on, the most important one first.
+#[doc(hidden)]
+pub const RESERVED_FILES: [&str; 2] = [released::NAME, SPARE];
+
+/// Gives those of the files `names` that exist blocks of their own, which a copy may lack. Returns
+/// the number of bytes that are still holes. Best effort: a file that cannot be opened is skipped.
+#[doc(hidden)]
+pub fn allocate_reserves<D: Disk>(disk: &D, names: &[&str]) -> u64 {
+    let mut unallocated_bytes = 0;
+    for name in names {
+        if let Ok(file) = disk.open(name, Some(WriteMode::Buffered)) {
+            unallocated_bytes += file.allocate_holes();
+        }
+    }
+    unallocated_bytes
 }
 
 /// The size of the newest checkpoint; `None` if there is none, or the disk needs no reserve file.

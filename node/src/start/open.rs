@@ -8,6 +8,7 @@ use graven_net::tls::{Identity as Certified, TlsIdentity};
 use graven_net::transport::ResetKey;
 use graven_raft::{Index, NodeId, Tick};
 use graven_replica::disk::restore;
+use graven_replica::workers::archive::archiver;
 use graven_replica::{LostEnd, Now, RING_BYTES, Replica, ReplicaConfig, StateError};
 use graven_wal::repair::Marker;
 use graven_wal::{Disk, LogReader, ReadError, RealDisk, SyncMethod, Wal, owner};
@@ -86,7 +87,25 @@ pub(crate) fn open_log(
     for damage in &report.healed {
         warn!("repaired damage in the log, check the disk: {damage}");
     }
+    allocate_reserves(&wal);
     Ok((wal, recovered))
+}
+
+/// Allocates the holes that a sparse copy has left in the reserves beside the log. Warns if the
+/// disk has no room for them, or had none for the holes in the log.
+fn allocate_reserves(wal: &Wal<RealDisk>) {
+    let in_log = wal.unallocated_bytes();
+    let for_checkpoints = graven_snapshot::allocate_reserves(wal.disk(), &graven_snapshot::RESERVED_FILES);
+    let for_archive = graven_snapshot::allocate_reserves(wal.disk(), &archiver::RESERVE);
+
+    let lacking = in_log + for_checkpoints + for_archive;
+    if lacking > 0 {
+        warn!(
+            "the files in {} have holes, as after a sparse copy, and the disk has no room for {lacking} bytes of \
+            their reserved space: a full disk can end this node; free that much space, and restart the node",
+            wal.disk().path().display()
+        );
+    }
 }
 
 /// Reads the repair marker file. A log repair writes this file if votes or acknowledged entries may

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use graven_wal::{DIRECT_BYTES, Disk, DiskFile, WriteMode};
+use graven_wal::{DIRECT_BYTES, Disk, DiskFile};
 
 use super::direct::Aligned;
 use super::error::{BodyError, BodyFlaw, failed, flawed, read_error};
@@ -40,9 +40,8 @@ impl<D: Disk> BodyReader<D> {
     /// [`BodyError::Flawed`].
     pub fn open(disk: &D, file_name: &str) -> Result<BodyReader<D>, BodyError> {
         let (file, info) = open(disk, file_name)?;
-        // Opening for direct I/O needs write permission. If opening fails, reads go through the
-        // page cache.
-        let direct = disk.open(file_name, Some(WriteMode::Direct)).ok();
+        // Without direct I/O, reads go through the page cache.
+        let direct = disk.open_for_direct_reads(file_name).ok();
         Ok(BodyReader {
             file,
             direct,

@@ -21,7 +21,7 @@ use crate::format::extent;
 use crate::housekeeping::Housekeeping;
 use crate::limits::check_numbers;
 use crate::open::io_at;
-use crate::storage::disk::{Disk, WriteMode};
+use crate::storage::disk::{Disk, DiskFile, WriteMode};
 use crate::types::{LogBase, PrepareState, RecoveryReport};
 use crate::writer::log::Wal;
 
@@ -377,7 +377,9 @@ fn open_state<D: Disk>(wal: &Wal<D>, report: &mut RecoveryReport) -> Result<(D::
         state::create(wal.disk(), &State::default()).map_err(io_at("create the file journal in", 0, 0))?;
     }
     let file = wal.disk().open(FILE_NAME, Some(WriteMode::Buffered));
-    Ok((file.map_err(io_at("open the file journal in", 0, 0))?, loaded.state.unwrap_or_default()))
+    let file = file.map_err(io_at("open the file journal in", 0, 0))?;
+    file.allocate_holes();
+    Ok((file, loaded.state.unwrap_or_default()))
 }
 
 impl Operation {

@@ -175,7 +175,7 @@ fn check_direct<D: Disk>(disk: &D, name: &str, options: &Options) -> Result<(), 
 
 /// Whether this file supports direct I/O.
 pub(crate) fn knows_direct<D: Disk>(disk: &D, name: &str) -> io::Result<bool> {
-    match disk.open(name, Some(WriteMode::Direct)) {
+    match disk.open_for_direct_reads(name) {
         Ok(_) => Ok(true),
         Err(cause) if cause.kind() == io::ErrorKind::Unsupported => Ok(false),
         Err(cause) => Err(cause),
@@ -383,15 +383,9 @@ fn settle<D: Disk>(
     let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;
     let counters = Arc::new(Counters::default());
 
+    let mut unallocated_bytes = if ended.sealed { 0 } else { file.allocate_holes() };
     rewrite_tail(&disk, &file, ended, &mut replay.report)?;
-    // Preallocate the file in which recovery saves torn writes. Best effort: the log must open even
-    // if the disk is full or that file is unreadable.
-    match torn_tail::reserve(&disk) {
-        Err(cause) if !is_full(&cause) && !is_unreadable(&cause) => {
-            return Err(io_at("allocate space for cut bytes of", id, 0)(cause));
-        }
-        _ => {}
-    }
+    unallocated_bytes += reserve_for_torn_writes(&disk, id)?;
     if options.sync != SyncMethod::UnsafeNone {
         file.sync_data().map_err(io_at("sync", id, 0))?;
         disk.sync_dir().map_err(io_at("sync the directory for", id, 0))?;
@@ -402,6 +396,7 @@ fn settle<D: Disk>(
 
     let mut pool = Pool::new(disk.clone(), mode, &options, id + 1);
     take_prepared(&disk, &mut pool, id, prepared, mode, &mut replay.report, &counters)?;
+    unallocated_bytes += pool.unallocated_bytes();
     remove_unfinished(&disk).map_err(io_at("remove an unfinished replacement from", 0, 0))?;
     let (file, mirror) = reopen(&disk, file, ended, &options, &replay.maps)?;
 
@@ -462,12 +457,23 @@ fn settle<D: Disk>(
         quota: QuotaWatch::default(),
         repairing: std::sync::Weak::new(),
         recovery: recovered.report.clone(),
+        unallocated_bytes,
         last_inherited: id,
         readers_lock,
         _writer_mark: None,
         _lock: lock,
     };
     Ok((wal, recovered))
+}
+
+/// Preallocates the file in which recovery saves torn writes, and returns the number of its bytes
+/// that lack blocks. Best effort: the log must open even if the disk is full or the file is
+/// unreadable.
+fn reserve_for_torn_writes<D: Disk>(disk: &D, active: u64) -> Result<u64, OpenError> {
+    match torn_tail::reserve(disk) {
+        Err(cause) if is_full(&cause) || is_unreadable(&cause) => Ok(0),
+        reserved => reserved.map_err(io_at("allocate space for cut bytes of", active, 0)),
+    }
 }
 
 /// Replaces the files that have a torn write by copies. Recovery erases such a write, and readers
@@ -629,7 +635,8 @@ fn rewrite<D: Disk>(disk: &D, file: &D::File, id: u64, from: u64, to: u64) -> Re
 const STEP_BYTES: usize = 1 << 20;
 
 /// Adds the spare segment files found in the directory to the pool. Removes spare files whose ids
-/// are not consecutive, because using them would leave a gap in the segment ids.
+/// are not consecutive, because using them would leave a gap in the segment ids. Also removes
+/// the surplus that a log with smaller segments has left.
 fn take_prepared<D: Disk>(
     disk: &D,
     pool: &mut Pool<D>,
@@ -643,7 +650,7 @@ fn take_prepared<D: Disk>(
     let mut removed = false;
     for found in prepared {
         let id = found.id;
-        if next == Some(id) {
+        if next == Some(id) && !pool.is_short_surplus(found) {
             let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;
             if found.unfinished_to > 0 {
                 // This file has a torn first write, which was never acknowledged. Save a copy of

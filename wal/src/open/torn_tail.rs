@@ -14,6 +14,7 @@ use std::ops::Range;
 use crate::error::{OpenError, SegmentId};
 use crate::format::segment_name;
 use crate::open::io_at;
+use crate::storage::borrow::Sealed;
 use crate::storage::disk::{Disk, DiskFile, WriteMode, is_full};
 use crate::types::RecoveryReport;
 use crate::writer::pool::FoundPrepared;
@@ -36,8 +37,9 @@ pub(crate) const CUT_AREA_BYTES: u64 = 1 << 20;
 const STEP_BYTES: u64 = 256 << 10;
 
 /// Creates the file that collects torn writes, if necessary, and preallocates its free space. The
-/// file's directory entry is durable after the next sync of the directory.
-pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<()> {
+/// file's directory entry is durable after the next sync of the directory. Returns the number of
+/// the file's bytes that lack blocks.
+pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<u64> {
     let area = match disk.open(CUT_AREA, Some(WriteMode::Buffered)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(CUT_AREA, WriteMode::Buffered)?,
         opened => opened?,
@@ -49,7 +51,13 @@ pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<()> {
         // Sync the allocation, or the file could survive a power failure without its space.
         area.sync_data()?;
     }
-    Ok(())
+    Ok(area.allocate_holes())
+}
+
+/// Frees the preallocated space of the file that collects torn writes, until the next [`reserve`].
+pub(crate) fn free_reserve<D: Disk>(disk: &D) -> io::Result<()> {
+    let area = disk.open(CUT_AREA, Some(WriteMode::Buffered))?;
+    area.truncate(used(&area)?, Sealed)
 }
 
 /// Durably removes the file that collects torn writes, unless it holds one.

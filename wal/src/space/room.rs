@@ -72,6 +72,14 @@ impl<D: Disk> Wal<D> {
         FreeSpace::left(self.fill().left(), spare as u64, self.options.segment_bytes, margin)
     }
 
+    /// Bytes of the log's writable files that were holes when it was opened, and that the disk had
+    /// no room for.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unallocated_bytes(&self) -> u64 {
+        self.unallocated_bytes
+    }
+
     /// Whether a spare segment is left as the reserve for a full disk. Used by the simulator.
     #[doc(hidden)]
     #[must_use]

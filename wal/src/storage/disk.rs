@@ -68,6 +68,12 @@ pub trait Disk: Clone + Send + Sync + 'static {
         self.open(name, Some(WriteMode::Buffered))
     }
 
+    /// Opens a file only for reads by direct I/O, without preparing it for writes.
+    #[doc(hidden)]
+    fn open_for_direct_reads(&self, name: &str) -> io::Result<Self::File> {
+        self.open(name, Some(WriteMode::Direct))
+    }
+
     /// The length of a file, which may belong to another part of the program.
     ///
     /// # Errors
@@ -235,6 +241,21 @@ pub trait DiskFile: Send + Sync + 'static {
     /// # Errors
     /// `StorageFull` if the disk is full, or another disk error.
     fn allocate(&self, len: u64) -> io::Result<()>;
+
+    /// Allocates the holes that a sparse copy has left in a file that is open for writing. Returns
+    /// the number of bytes that still lack blocks, usually because the disk has no room for them.
+    ///
+    /// Each start calls this for every reserve and writable segment, so it needs no sync.
+    #[doc(hidden)]
+    fn allocate_holes(&self) -> u64 {
+        0
+    }
+
+    /// Shortens the file to `len` bytes.
+    #[doc(hidden)]
+    fn truncate(&self, _len: u64, _: Sealed) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Gives read access to the file's first `len` bytes, also to those that are written later.
     ///
@@ -420,6 +441,16 @@ impl RealDisk {
         Ok(())
     }
 
+    /// Opens an existing file with `options`, which must be those of `mode`.
+    fn open_with(&self, name: &str, mode: WriteMode, options: &OpenOptions) -> io::Result<File> {
+        self.check_direct(mode)?;
+        match options.open(self.absolute.join(name)) {
+            Err(error) if mode == WriteMode::Direct && is_refusal(&error) => Err(no_direct()),
+            Ok(file) if mode == WriteMode::Direct && direct_alignment(&file) > DIRECT_BYTES => Err(no_direct()),
+            opened => opened,
+        }
+    }
+
     fn holder(file: &File) -> u32 {
         let mut text = String::new();
         let mut from = file;
@@ -462,19 +493,9 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, name: &str, mode: Option<WriteMode>) -> io::Result<RealFile> {
-        let path = self.absolute.join(name);
         let file = match mode {
-            Some(mode) => {
-                self.check_direct(mode)?;
-                match Self::options(mode).open(path) {
-                    Err(error) if mode == WriteMode::Direct && is_refusal(&error) => return Err(no_direct()),
-                    Ok(file) if mode == WriteMode::Direct && direct_alignment(&file) > DIRECT_BYTES => {
-                        return Err(no_direct());
-                    }
-                    opened => opened?,
-                }
-            }
-            None => File::open(path)?,
+            Some(mode) => self.open_with(name, mode, &Self::options(mode))?,
+            None => File::open(self.absolute.join(name))?,
         };
         #[cfg(target_os = "linux")]
         if mode.is_some() {
@@ -487,6 +508,11 @@ impl Disk for RealDisk {
         // On XFS, `open` would first copy all blocks that the file shares with another.
         let file = Self::options(WriteMode::Buffered).open(self.absolute.join(name))?;
         Ok(RealFile::new(file, WriteMode::Buffered))
+    }
+
+    fn open_for_direct_reads(&self, name: &str) -> io::Result<RealFile> {
+        let file = self.open_with(name, WriteMode::Direct, Self::options(WriteMode::Direct).write(false))?;
+        Ok(RealFile::new(file, WriteMode::Direct))
     }
 
     #[cfg(target_os = "linux")]

@@ -10,7 +10,7 @@ use rustix::fs::FallocateFlags;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
-use crate::storage::borrow::BorrowPermit;
+use crate::storage::borrow::{BorrowPermit, Sealed};
 #[cfg(target_os = "linux")]
 use crate::storage::btrfs;
 use crate::storage::disk::{DiskFile, DiskMap, WriteMode};
@@ -62,6 +62,10 @@ impl RealFile {
 
 /// Maximum number of slices in one vectored write on Linux and macOS (`IOV_MAX`).
 const MAX_SLICES: usize = 1024;
+/// The unit of `st_blocks` on every file system.
+const STAT_BLOCK_BYTES: u64 = 512;
+/// Space that stays free after large holes are allocated, for the small files that a start writes.
+const LEFT_FREE_BYTES: u64 = 1 << 20;
 
 impl DiskFile for RealFile {
     fn len(&self) -> io::Result<u64> {
@@ -157,6 +161,26 @@ impl DiskFile for RealFile {
     #[cfg(not(target_os = "linux"))]
     fn allocate(&self, len: u64) -> io::Result<()> {
         if self.len()? < len { self.file.set_len(len) } else { Ok(()) }
+    }
+
+    fn allocate_holes(&self) -> u64 {
+        let Ok(metadata) = self.file.metadata() else { return 0 };
+        // `SEEK_HOLE` would also count the blocks that are allocated but were never written.
+        let holes = metadata.len().saturating_sub(metadata.blocks().saturating_mul(STAT_BLOCK_BYTES));
+        if holes == 0 {
+            return 0;
+        }
+
+        // An allocation that fails halfway keeps its blocks, and would leave the disk full.
+        let free = rustix::fs::fstatvfs(&self.file).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
+        if free.is_ok_and(|free| free < holes + holes.min(LEFT_FREE_BYTES)) {
+            return holes;
+        }
+        if self.allocate(metadata.len()).is_ok() { 0 } else { holes }
+    }
+
+    fn truncate(&self, len: u64, _: Sealed) -> io::Result<()> {
+        self.file.set_len(len)
     }
 
     fn map(&self, len: u64) -> io::Result<Arc<dyn DiskMap>> {

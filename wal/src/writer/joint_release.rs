@@ -10,17 +10,34 @@ use std::io;
 use std::ops::Range;
 
 use crate::format::{segment_name, segment_of};
-use crate::storage::disk::{Disk, WriteMode, remove_if_there};
+use crate::open::torn_tail;
+use crate::storage::disk::{Disk, WriteMode, is_full, remove_if_there};
 use crate::storage::space_wait::SpaceWait;
 
 /// Marks the segments `ids`, which must be the oldest of the log, for deletion by
 /// [`remove_marked`].
-pub(crate) fn begin<D: Disk>(disk: &D, ids: Range<u64>, wait: &SpaceWait) -> io::Result<()> {
+///
+/// A full file system may be unable to enlarge the directory for the marker's name. The space that
+/// is reserved for torn writes is then freed. Returns whether the caller must reserve it again.
+pub(crate) fn begin<D: Disk>(disk: &D, ids: Range<u64>, wait: &SpaceWait) -> io::Result<bool> {
     let marker = marker_name(ids.end);
-    match wait.repeat(|| disk.rename(&segment_name(ids.start), &marker)) {
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => disk.create(&marker, WriteMode::Buffered).map(drop),
+    let rename = || disk.rename(&segment_name(ids.start), &marker);
+
+    let mut has_freed_reserve = false;
+    let renamed = wait.repeat(|| match rename() {
+        Err(cause) if is_full(&cause) && !has_freed_reserve => {
+            torn_tail::free_reserve(disk).map_err(|_| cause)?;
+            has_freed_reserve = true;
+            rename()
+        }
         renamed => renamed,
+    });
+
+    match renamed {
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => drop(disk.create(&marker, WriteMode::Buffered)?),
+        renamed => renamed?,
     }
+    Ok(has_freed_reserve)
 }
 
 /// If a marker file exists, deletes the segments before the one that it names, and then the marker.

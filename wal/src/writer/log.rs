@@ -61,6 +61,8 @@ pub struct Wal<D: Disk> {
     /// one repair at a time.
     pub(crate) repairing: std::sync::Weak<()>,
     pub(crate) recovery: RecoveryReport,
+    /// See [`Wal::unallocated_bytes`].
+    pub(crate) unallocated_bytes: u64,
     /// The id of the last segment that an earlier opening has begun.
     pub(crate) last_inherited: u64,
     /// This field and the next precede `_lock`, so that they are dropped before the next opening.

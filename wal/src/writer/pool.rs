@@ -138,6 +138,8 @@ pub(crate) struct Pool<D: Disk> {
     /// Whether the last measurement found so little free space that other files may need that of
     /// the spares beyond `target`.
     is_space_scarce: bool,
+    /// Bytes of the spare files from the previous run that could not get blocks.
+    unallocated_bytes: u64,
 }
 
 /// Number of spare files that may stay open. With the default options, that is all of them.
@@ -168,6 +170,7 @@ impl<D: Disk> Pool<D> {
             waiting: VecDeque::new(),
             no_space: false,
             is_space_scarce: false,
+            unallocated_bytes: 0,
         }
     }
 
@@ -188,6 +191,15 @@ impl<D: Disk> Pool<D> {
     /// Whether the last allocation failed because the disk was full.
     pub(crate) fn no_space(&self) -> bool {
         self.no_space
+    }
+
+    pub(crate) fn unallocated_bytes(&self) -> u64 {
+        self.unallocated_bytes
+    }
+
+    /// Whether the pool has enough files without `found`, and would have to enlarge that file.
+    pub(crate) fn is_short_surplus(&self, found: &FoundPrepared) -> bool {
+        !self.wants_space() && found.len < self.segment_bytes
     }
 
     /// Adds a spare file that recovery found to the pool; the file must have the next consecutive
@@ -214,6 +226,7 @@ impl<D: Disk> Pool<D> {
             }
         }
 
+        self.unallocated_bytes += file.allocate_holes();
         self.next_id = found.id + 1;
         Counters::add(&counters.bytes_on_disk, len);
         self.push(if found.recycled && found.len == len {
@@ -266,7 +279,7 @@ impl<D: Disk> Pool<D> {
 
     /// Renames the file of a trimmed segment to turn the file into a spare segment. The caller must
     /// ensure that no reader still maps the file. Returns false if the pool is full, or if the file
-    /// is missing, has the wrong size, or cannot be renamed for lack of space.
+    /// is missing, has the wrong size, or lacks the space for its holes or its new name.
     ///
     /// The content stays as it is. Recovery recognises the file as a spare because its old header
     /// block has a lower id than all segments in use.
@@ -275,6 +288,13 @@ impl<D: Disk> Pool<D> {
         // other uses.
         let max_files = if self.no_space || self.is_space_scarce { self.target } else { self.max_files };
         if capacity != self.segment_bytes || self.waiting.len() >= max_files {
+            return Ok(false);
+        }
+
+        // If this fails, the file is opened when it is needed.
+        let file = self.disk.open(&segment_name(id), Some(self.mode)).ok();
+        let unallocated_bytes = file.as_ref().map_or(0, DiskFile::allocate_holes);
+        if unallocated_bytes > 0 {
             return Ok(false);
         }
 
@@ -287,8 +307,6 @@ impl<D: Disk> Pool<D> {
             renamed => renamed.map_err(Failure::at("recycle", id, 0))?,
         }
         self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
-        // If this fails, the file is opened when it is needed.
-        let file = self.disk.open(&name, Some(self.mode)).ok();
 
         self.no_space = false;
         self.next_id += 1;

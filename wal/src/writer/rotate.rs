@@ -26,9 +26,10 @@ use crate::format::{
     Footer, OPENING_BYTES, Opening, POINT_BYTES, PREFIX_BYTES, RecordKind, TRAILER_BYTES, encode_trailer, extent,
     segment_name,
 };
+use crate::open::torn_tail;
 use crate::reader::index::SegmentIndex;
 use crate::reader::view::View;
-use crate::storage::disk::{Disk, WriteMode, lacks_descriptors};
+use crate::storage::disk::{Disk, WriteMode, is_full, lacks_descriptors};
 use crate::storage::map::Mirror;
 use crate::types::{Counters, SyncMethod};
 use crate::writer::deletion::Obsolete;
@@ -206,10 +207,26 @@ impl<D: Disk> Wal<D> {
         }
 
         let marked = joint_release::begin(&self.disk, first..first + count, &self.space_wait);
-        marked.map_err(Failure::at("remove", first, 0)).map_err(|failure| self.close_for(failure))?;
+        let has_freed_reserve =
+            marked.map_err(Failure::at("remove", first, 0)).map_err(|failure| self.close_for(failure))?;
 
         self.plan_deletion(Obsolete::Joint { first, count }, bytes);
+        if has_freed_reserve {
+            self.finish_deletion()?;
+            self.reserve_for_torn_writes()?;
+        }
         Ok(())
+    }
+
+    /// Takes back the space that a deletion has borrowed. Without room, the next opening does that.
+    fn reserve_for_torn_writes(&mut self) -> Result<(), AppendError> {
+        match torn_tail::reserve(&self.disk) {
+            Err(cause) if !is_full(&cause) && !lacks_descriptors(&cause) => {
+                let failure = Failure::at("allocate space for cut bytes of", self.active.view.id, 0)(cause);
+                Err(self.close_for(failure))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Recycles the file of a segment that is no longer in the index, or plans its deletion.

@@ -31,7 +31,7 @@ use crate::offsets::LogOffset;
 /// Placeholder files that are deleted to make room on a full disk, each as large as one archive
 /// file. There are three, because the log is deleted only up to a checkpoint. Three archive files
 /// may have to be written before a checkpoint is reached and the first segment is freed.
-const RESERVE: [&str; 3] = ["archive.reserve-1", "archive.reserve-2", "archive.reserve-3"];
+pub const RESERVE: [&str; 3] = ["archive.reserve-1", "archive.reserve-2", "archive.reserve-3"];
 /// The reserve files are created when the log has this many segments, and deleted when the log
 /// shrinks to half as many. They are also kept while the archive is at least as large as one
 /// reserve file, because rewriting an archive file needs free space too.
