@@ -64,10 +64,26 @@ pub fn json_line(line: &[u8]) -> Option<&[u8]> {
     Some(without_mark(line)).filter(|json| !json.trim_ascii().is_empty())
 }
 
-/// Returns advice for the user if a file failed to parse because of its text encoding.
+/// Returns advice for the user if a file failed to parse because of its encoding or its line ends.
 #[must_use]
 pub fn encoding_problem(bytes: &[u8]) -> Option<String> {
-    wide_encoding(bytes).map(|encoding| format!("it looks like {encoding}; save it as UTF-8"))
+    if let Some(encoding) = wide_encoding(bytes) {
+        return Some(format!("it looks like {encoding}; save it as UTF-8"));
+    }
+
+    let has_cr_between_objects = bytes.windows(3).any(|window| window == b"}\r{");
+    has_cr_between_objects.then(|| "its lines end with CR alone; end them with LF or CRLF".to_owned())
+}
+
+/// Adds advice to a parser's `message` if the line with the byte position `at` has a no-break
+/// space. Text from a web page often has one, and it looks like a space.
+#[must_use]
+pub fn with_space_advice(message: String, text: &str, at: usize) -> String {
+    let number = text.bytes().take(at).filter(|byte| *byte == b'\n').count();
+    if text.lines().nth(number).is_some_and(|line| line.contains('\u{a0}')) {
+        return format!("{message}; the line has a no-break space (U+00A0), so type its spaces again");
+    }
+    message
 }
 
 /// The name of the encoding if `bytes` are UTF-16 or UTF-32, which some Windows editors and shells
@@ -102,6 +118,16 @@ mod tests {
             assert_eq!(decode(bytes.to_vec()).unwrap(), "a = 1");
         }
         assert_eq!(decode(Vec::new()).unwrap(), "");
+    }
+
+    #[test]
+    fn invisible_characters_are_named() {
+        assert!(encoding_problem(b"{}\r{}\r").is_some_and(|advice| advice.contains("CR alone")));
+        assert_eq!(encoding_problem(b"{}\r\n{}\r\n"), None);
+
+        let text = "a = 1\nb\u{a0}= 2\n";
+        assert!(with_space_advice(String::new(), text, 7).contains("no-break space"));
+        assert_eq!(with_space_advice(String::new(), text, 2), "");
     }
 
     #[test]

@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use graven_net::text_file;
 pub use graven_net::tls::PortFiles;
 use graven_net::tls::{hide_keys, looks_like_key};
 pub use graven_net::transport::Congestion;
@@ -262,10 +263,11 @@ impl NodeConfig {
     /// # Errors
     /// [`ConfigError::Syntax`] or [`ConfigError::Value`].
     pub fn parse(text: &str, file: &Path) -> Result<NodeConfig, ConfigError> {
-        let raw: RawConfig = toml::from_str(text).map_err(|error| ConfigError::Syntax {
-            path: file.to_owned(),
-            line: line_of(text, error.span().map_or(0, |span| span.start)),
-            message: hide_keys(&error.message().replace('\n', ", ")),
+        let raw: RawConfig = toml::from_str(text).map_err(|error| {
+            let at = error.span().map_or(0, |span| span.start);
+            let message = hide_keys(&error.message().replace('\n', ", "));
+            let message = text_file::with_space_advice(message, text, at);
+            ConfigError::Syntax { path: file.to_owned(), line: line_of(text, at), message }
         })?;
         let fail = |key: &'static str, reason: String| ConfigError::Value { path: file.to_owned(), key, reason };
         let invalid = |InvalidValue { key, reason }| fail(key, reason);

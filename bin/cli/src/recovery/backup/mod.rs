@@ -192,7 +192,8 @@ async fn update(
     let live_cluster = stream.head().cluster;
     if backup_cluster != live_cluster {
         return Err(Failure::usage(format!(
-            "{} is a backup of cluster {backup_cluster:032x}, this is {live_cluster:032x}",
+            "{} is a backup of cluster {backup_cluster:032x}, this is {live_cluster:032x}; a restored cluster has \
+            a new id, so move that backup away, and make a new one without --update",
             quoted(&args.dir)
         )));
     }
