@@ -102,7 +102,7 @@ fn allocate_reserves(wal: &Wal<RealDisk>) {
     if lacking > 0 {
         warn!(
             "the files in {} have holes, as after a sparse copy, and the disk has no room for {lacking} bytes of \
-            their reserved space: a full disk can end this node; free that much space, and restart the node",
+            their reserved space: a full disk can end this node; free more than that, and restart the node",
             wal.disk().path().display()
         );
     }
