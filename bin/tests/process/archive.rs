@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use graven::{Item, Start};
-use graven_test_support::{isolated, skipped};
+use graven_test_support::{is_long, isolated, skipped, skipped_as_long};
 use serde_json::Value;
 
 use crate::backup::{TINY_SEGMENTS, restore_command, restored, rfc3339};
@@ -269,6 +269,10 @@ fn the_archive_survives_the_replacement_of_all_nodes_and_a_recovery() {
 
 #[test]
 fn a_survivor_that_has_not_fetched_the_newest_file_keeps_the_older_ones() {
+    if !is_long() {
+        return skipped_as_long();
+    }
+
     let mut dev = Dev::start(3, &[TINY_SEGMENTS]);
     mix(&|args, input| dev.run_with(args, input), "traces", 6);
     archived(&dev, "traces", &NODES);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use graven::{Item, Start};
-use graven_test_support::{isolated, skipped};
+use graven_test_support::{is_long, isolated, skipped, skipped_as_long};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -177,6 +177,10 @@ fn a_trimmed_log_begins_where_it_began_and_new_nodes_get_all_of_it() {
 
 #[test]
 fn names_go_on_meaning_their_snapshots_though_they_change_while_the_log_is_copied() {
+    if !is_long() {
+        return skipped_as_long();
+    }
+
     if !can_trace() {
         return skipped("strace, which stops the command at a chosen call, is missing or not allowed here");
     }

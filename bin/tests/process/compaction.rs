@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, ChildStdout, Stdio};
 
-use graven_test_support::isolated;
+use graven_test_support::{is_long, isolated, skipped_as_long};
 use serde_json::{Value, json};
 
 use crate::backup::{TINY_SEGMENTS, restored};
@@ -132,6 +132,10 @@ fn overtake_replays(create: &[&str]) {
 
 #[test]
 fn a_replay_needs_no_leader_to_notice_that_compaction_was_turned_on() {
+    if !is_long() {
+        return skipped_as_long();
+    }
+
     let mut dev = with_many_keys(2, &["stream", "create", "users"]);
     let begun_with_leader = PausedReplay::of_stream_and_topic(&dev, &["--node", "n2"]);
     dev.kill("n1");

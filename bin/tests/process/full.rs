@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use graven_test_support::skipped;
+use graven_test_support::{is_long, skipped, skipped_as_long};
 use serde_json::Value;
 
 use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines};
@@ -118,6 +118,10 @@ fn one_full_follower_stops_nobody_and_catches_up_when_it_has_room() {
 /// Continuous appends must not prevent the node from checking its free space.
 #[test]
 fn a_full_follower_sees_that_it_has_room_while_small_appends_go_on() {
+    if !is_long() {
+        return skipped_as_long();
+    }
+
     let Some(bare) = cluster_with(&[LARGE, LARGE, SMALL], &["http.plain=true"]) else { return };
     let address = bare.says(3, "http_address");
     let address = address.as_str().expect("an address");
@@ -324,6 +328,10 @@ fn a_full_follower_makes_room_when_what_it_lacks_is_trimmed() {
 /// it offers no checkpoint.
 #[test]
 fn a_full_follower_makes_room_when_only_records_that_it_has_are_trimmed() {
+    if !is_long() {
+        return skipped_as_long();
+    }
+
     let Some(bare) = cluster(&[LARGE, LARGE, SMALL]) else { return };
     bare.run(&["append", "--batch", "500"], &lines(0, TOO_MANY)).expect(0);
     let keep = TOO_MANY / 2;

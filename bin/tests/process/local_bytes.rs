@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _};
 use graven_node::bucket::BucketError;
-use graven_test_support::{isolated, skipped};
+use graven_test_support::{is_long, isolated, skipped, skipped_as_long};
 use rustix::process::Signal;
 
 use crate::archive::noise;
@@ -150,6 +150,10 @@ fn nodes_without_local_files_read_and_back_up_from_the_bucket_and_report_a_lost_
 
 #[test]
 fn a_small_disk_that_filled_up_during_an_outage_empties_itself_into_the_bucket() {
+    if !is_long() {
+        return skipped_as_long();
+    }
+
     const RECORDS: usize = 200_000;
     let Some(minio) = Minio::start() else { return };
     let settings = minio.settings(&[SMALL_SEGMENTS, "archive.local_bytes=0", "bucket.every=1s"]);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use graven_test_support::is_long;
+use graven_test_support::{is_long, skipped_as_long};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -207,6 +207,10 @@ fn two_nodes_with_damage_in_different_places_heal_from_the_third() {
 /// another one lacks.
 #[test]
 fn nodes_none_of_which_is_whole_heal_from_each_other() {
+    if !is_long() {
+        return skipped_as_long();
+    }
+
     for damaged in [2, 3] {
         let (mut dev, mut all) = cluster_of(3, 32);
         let nodes = ["n1", "n2", "n3"];

@@ -18,7 +18,7 @@ use graven::backup::CopyError;
 use graven::node::{NodeError, Server};
 use graven::testing::Cluster;
 use graven::{Client, If, MemberChange, Start};
-use graven_test_support::is_long;
+use graven_test_support::{is_long, skipped_as_long};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
@@ -347,5 +347,9 @@ fn one_member_survives_a_careless_program() {
 
 #[test]
 fn three_members_survive_a_careless_program() {
+    if !is_long() {
+        return skipped_as_long();
+    }
+
     runtime().block_on(play(3));
 }
