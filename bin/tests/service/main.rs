@@ -2,6 +2,9 @@
 
 #![cfg(feature = "all-tests")]
 
+#[allow(dead_code, unused_imports, reason = "the tests of processes use the rest of this fixture")]
+#[path = "../process/bare_cluster.rs"]
+mod bare_cluster;
 #[allow(dead_code, reason = "the tests of processes use the rest of this fixture")]
 #[path = "../common/mod.rs"]
 mod common;

@@ -213,16 +213,18 @@ async fn a_commit_that_is_repeated_after_a_cancellation_is_stored_once() {
     assert_eq!(close_and_read(&client, "invoices").await, ["a", "b"]);
 }
 
+/// Copies a directory of the cluster while its only node is stopped.
+fn copy_over(dev: &mut Dev, from: &str, to: &str) {
+    dev.kill("n1");
+    let _ = std::fs::remove_dir_all(dev.dir.join(to));
+    assert!(Command::new("cp").arg("-a").args([from, to]).current_dir(&dev.dir).status().unwrap().success());
+    dev.start_node("n1");
+}
+
 #[tokio::test]
 async fn a_consumer_notices_that_its_cluster_went_back_to_a_copy() {
     let (mut dev, client) = with_orders().await;
-    let copy_over = |from: &str, to: &str, dev: &Dev| {
-        let _ = std::fs::remove_dir_all(dev.dir.join(to));
-        assert!(Command::new("cp").arg("-a").args([from, to]).current_dir(&dev.dir).status().unwrap().success());
-    };
-    dev.kill("n1");
-    copy_over("n1", "copy", &dev);
-    dev.start_node("n1");
+    copy_over(&mut dev, "n1", "copy");
 
     client.stream("orders").append(["lost"]).await.unwrap();
     let mut consumers = Vec::new();
@@ -232,13 +234,34 @@ async fn a_consumer_notices_that_its_cluster_went_back_to_a_copy() {
         consumers.push(consumer);
     }
 
-    dev.kill("n1");
-    copy_over("copy", "n1", &dev);
-    dev.start_node("n1");
+    copy_over(&mut dev, "copy", "n1");
     connect(&dev.client).await.stream("orders").append(["other", "later"]).await.unwrap();
     for consumer in &mut consumers {
         assert_eq!(timeout(PATIENCE, consumer.next()).await.unwrap().unwrap_err().code(), ErrorCode::Conflict);
     }
+}
+
+#[tokio::test]
+async fn a_commit_of_records_that_a_restore_has_lost_does_not_pass_their_successors() {
+    let (mut dev, client) = with_orders().await;
+    let mut of_stream = billing(&client).manual().await.unwrap();
+    let mut of_topic = client.topic_consumer("orders").cursor("copier").manual().await.unwrap();
+    let mut of_log = client.consumer().cursor("log").manual().await.unwrap();
+    copy_over(&mut dev, "n1", "copy");
+
+    client.stream("orders").append(["lost"]).await.unwrap();
+    for consumer in [&mut of_stream, &mut of_topic, &mut of_log] {
+        while next(consumer).await != "lost" {}
+    }
+    copy_over(&mut dev, "copy", "n1");
+    let client = connect(&dev.client).await;
+    client.stream("orders").append(["other", "later"]).await.unwrap();
+
+    let invoice = Transaction::new().append("invoices", ["lost"]);
+    assert_eq!(of_topic.commit_with(invoice).await.unwrap_err().code(), ErrorCode::Conflict);
+    assert_eq!(of_stream.commit().await.unwrap_err().code(), ErrorCode::Conflict);
+    assert_eq!(of_log.commit().await.unwrap_err().code(), ErrorCode::Conflict);
+    assert_eq!(stored(&client).await, Some(0));
 }
 
 #[tokio::test]
