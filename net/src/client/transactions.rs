@@ -237,25 +237,24 @@ impl Inner {
         }
     }
 
-    /// Like [`Inner::transact`], but repeats the transaction through outages. Its outcome stays
-    /// unknown only if its session expires, or the client can no longer reach the cluster at all.
+    /// Like [`Inner::transact`], but waits through an outage to learn the outcome. That stays
+    /// unknown only if the session expires, or the client can no longer reach the cluster at all.
+    /// After a refusal for an outage, the caller may send the transaction again.
     pub(super) async fn transact_until_settled(&self, transaction: Transaction) -> Result<Committed, Failure> {
         transaction.check()?;
-        loop {
-            let attempt = async {
-                let lines = self.place(transaction.lines.clone(), &transaction.topic_lines).await?;
-                self.settle_in(self.sessions.idle.take(Priority::Last).await?, lines).await
-            };
-            match attempt.await {
-                Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, details, .. })
-                    if details.is_empty() =>
-                {
-                    self.sessions.idle.on_expiry();
-                }
-                Err(failure) if failure.outcome == Outcome::Refused && self.pool.is_outage(&failure) => {}
-                settled => return settled,
+        let attempt = async {
+            let lines = self.place(transaction.lines, &transaction.topic_lines).await?;
+            self.settle_in(self.sessions.idle.take(Priority::Last).await?, lines).await
+        };
+
+        match attempt.await {
+            Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, details, .. })
+                if details.is_empty() =>
+            {
+                self.sessions.idle.on_expiry();
+                Err(Failure::refused(ErrorCode::Unavailable, "the transaction's session has expired"))
             }
-            sleep(RETRY_AFTER).await;
+            settled => settled,
         }
     }
 

@@ -123,6 +123,8 @@ impl Keeper {
 
     async fn try_store(&self, store: &mut CursorStore) -> Result<(), Failure> {
         let done = self.shared.progress.borrow().done.clone();
+        self.check_history().await?;
+
         loop {
             let Err(error) = store.store(&done).await else { return Ok(()) };
 
@@ -138,10 +140,22 @@ impl Keeper {
         }
     }
 
-    /// Turns a move's `not_found` into `conflict` if only the cursor is gone, and not its stream.
+    async fn check_history(&self) -> Result<(), Failure> {
+        let last = self.shared.progress.borrow().last;
+        self.source.check_history(last).await
+    }
+
+    /// Finds out why a move has not found its cursor or its offset: the stream was dropped or
+    /// restored, or only the cursor was removed.
     async fn explain(&self, failure: Failure) -> Failure {
-        let is_cursor_gone = failure.code == ErrorCode::NotFound && self.source.check_id().await.is_ok();
-        if is_cursor_gone { moved_cursor(&self.cursor) } else { failure }
+        if !matches!(failure.code, ErrorCode::NotFound | ErrorCode::OutOfRange) {
+            return failure;
+        }
+        match self.until_answered(|| self.check_history()).await {
+            Ok(()) if failure.code == ErrorCode::NotFound => moved_cursor(&self.cursor),
+            Ok(()) => failure,
+            Err(cause) => cause,
+        }
     }
 
     fn publish(&self, store: &CursorStore) {
@@ -176,7 +190,7 @@ impl Keeper {
         loop {
             let fence = self.await_fence(lost_fence).await?;
             let mut store = self.store.lock().await;
-            self.until_answered(|| self.source.check_id()).await?;
+            self.until_answered(|| self.check_history()).await?;
 
             let stored = store.offsets();
             let mut whole = transaction.clone().under_lock(fence);
@@ -195,6 +209,12 @@ impl Keeper {
                     committed
                 }
                 Err(failure) if failure.outcome == Outcome::Unknown => return Err(failure),
+                // The next attempt checks the history again, which an outage may have changed.
+                Err(failure) if self.source.client.inner.pool.is_outage(&failure) => {
+                    drop(store);
+                    sleep(RETRY_AFTER).await;
+                    continue;
+                }
                 Err(failure) if failure.number("line") < Some(first_own_line) => return Ok(Err(failure)),
                 Err(failure) if failure.code == ErrorCode::Fenced => {
                     lost_fence = fence;

@@ -64,6 +64,18 @@ impl Source {
         }
     }
 
+    /// Fails if the stream or topic was dropped, or if a restore has lost the record `last`. A
+    /// restored cursor may be where the consumer expects it, so a conditional move is not enough.
+    pub(super) async fn check_history(&self, last: Option<RecordId>) -> Result<(), Failure> {
+        self.check_id().await?;
+        let Some(last) = last else { return Ok(()) };
+        match self.client.check_position(&self.options(Start::Beginning, Vec::new()), last).await {
+            // The consumer has the record already, so a damaged copy at the leader must not end it.
+            Err(failure) if failure.code == ErrorCode::Damaged => Ok(()),
+            checked => checked,
+        }
+    }
+
     /// The offsets of the cursor `name`; empty if it does not exist.
     pub(super) async fn load_cursor(&self, name: &str) -> Result<Offsets, Failure> {
         let offsets = match self.kind {
@@ -107,7 +119,8 @@ impl Source {
             Begin::After(last) => (self.options(Start::Offset(last.offset.saturating_add(1)), Vec::new()), Some(last)),
         };
 
-        // Only the program's own start can really lie beyond the end. Otherwise the node lags.
+        // A start that the program chose may really lie beyond the end. For a stored position,
+        // `out_of_range` means that the node lags.
         let pool = &self.client.inner.pool;
         let may_lag_until = Instant::now() + pool.timeout;
         let subscription = loop {
