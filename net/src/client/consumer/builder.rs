@@ -24,8 +24,8 @@ const CLOCK_SLACK_MS: u64 = 60_000;
 ///
 /// # Errors
 /// Awaiting it fails with `usage` for options that contradict each other, `forbidden` for a cursor
-/// that workers use, and `unavailable` or `timeout` without a leader. It can also fail like
-/// [`Consumer::next`].
+/// that workers use, and `unavailable`, `timeout` or `disk_full` during an outage. It can also fail
+/// like [`Consumer::next`].
 #[derive(Debug, Clone)]
 #[must_use = "a consumer starts when its builder is awaited"]
 pub struct ConsumerBuilder {

@@ -53,10 +53,10 @@ pub(super) struct Commit {
 
 impl Keeper {
     /// Runs until an error ends the consumer, or until `commits` and `closing` are closed and the
-    /// last position is stored. That last work gets one timeout, and the lock's release another.
+    /// last position is stored. Storing it may take one timeout, and releasing the lock another.
     pub(super) async fn run(
         self,
-        commits: mpsc::UnboundedReceiver<Commit>,
+        commits: mpsc::Receiver<Commit>,
         closing: oneshot::Receiver<()>,
     ) -> Result<(), Failure> {
         let pool = &self.source.client.inner.pool;
@@ -79,7 +79,7 @@ impl Keeper {
         result
     }
 
-    async fn keep_position(&self, mut commits: mpsc::UnboundedReceiver<Commit>) -> Result<(), Failure> {
+    async fn keep_position(&self, mut commits: mpsc::Receiver<Commit>) -> Result<(), Failure> {
         loop {
             let commit = tokio::select! {
                 commit = commits.recv() => commit,
@@ -128,7 +128,7 @@ impl Keeper {
         loop {
             let Err(error) = store.store(&done).await else { return Ok(()) };
 
-            // A predecessor's moves carry no fence, so one may arrive after it has lost the lock.
+            // Moves carry no fence, so a move by the lock's previous holder may arrive late.
             let may_adopt = self.exclusive.is_some() && !self.is_manual && error.code() == ErrorCode::Conflict;
             let before = store.offsets();
             if may_adopt {
@@ -162,8 +162,9 @@ impl Keeper {
         self.shared.progress.send_modify(|progress| progress.stored = store.offsets());
     }
 
-    /// Reads the cursor, and adopts the moves of other instances. Fails if it was moved back behind
-    /// this consumer's records, or with `manual` at all under uncommitted ones.
+    /// Reads the cursor, and adopts the moves of other instances. Fails if the cursor was removed,
+    /// or moved back after this consumer has read records. With `manual`, any foreign move fails
+    /// while there are uncommitted deliveries.
     async fn reload(&self, store: &mut CursorStore) -> Result<(), Failure> {
         let found = self.source.load_cursor(&self.cursor).await?;
         let stored = store.offsets();
@@ -243,8 +244,8 @@ impl Keeper {
         if store.explains(&found) { Ok(None) } else { Err(unknown(moved_cursor(&self.cursor))) }
     }
 
-    /// Returns the fencing token for a transaction, if the consumer has a lock. After a loss, waits
-    /// until it has the lock again, or until a successor has moved the cursor.
+    /// Returns the fencing token for a transaction, if the consumer is exclusive. Waits for a token
+    /// other than `lost`, and fails if a successor moves the cursor meanwhile.
     async fn await_fence(&self, lost: Option<u64>) -> Result<Option<u64>, Failure> {
         while self.exclusive.is_some() {
             let fence = self.shared.progress.borrow().fence;
@@ -261,7 +262,7 @@ impl Keeper {
         Ok(None)
     }
 
-    /// Takes the lock, and takes it again after each loss. Ends only with a lasting error.
+    /// Takes the lock, and takes it again if its session expires. Ends only with a lasting error.
     async fn keep_lock(&self) -> Failure {
         let Some(exclusive) = &self.exclusive else { return std::future::pending().await };
         loop {

@@ -1,7 +1,7 @@
 //! Consumers: subscriptions that keep their position, outlast outages, and report every loss.
 //!
-//! [`Consumer::next`] reads the subscription directly. With a cursor, a [task](keeper) does all
-//! that waits for the cluster.
+//! [`Consumer::next`] reads the subscription directly. A consumer with a cursor also has a task,
+//! the [keeper], which moves the cursor, commits transactions and holds the lock.
 
 mod builder;
 mod delivery;
@@ -71,9 +71,16 @@ struct PendingCommit {
 #[derive(Debug)]
 struct KeeperHandle {
     is_manual: bool,
-    /// Dropping these two lets the task finish. The queue has at most one entry.
-    channels: Option<(mpsc::UnboundedSender<Commit>, oneshot::Sender<()>)>,
+    /// Dropping the channels tells the keeper to finish.
+    channels: Option<KeeperChannels>,
     task: JoinHandle<Result<(), Failure>>,
+}
+
+#[derive(Debug)]
+struct KeeperChannels {
+    /// Holds one commit, because `commit_with` awaits the previous answer before it sends.
+    commits: mpsc::Sender<Commit>,
+    _close: oneshot::Sender<()>,
 }
 
 /// What a [`Consumer`] is doing.
@@ -96,12 +103,13 @@ impl Consumer {
     }
 
     fn with_keeper(mut self, keeper: Keeper) -> Consumer {
-        let (commits, queued) = mpsc::unbounded_channel();
+        let (commits, queued) = mpsc::channel(1);
         let (close, closing) = oneshot::channel();
         let is_manual = keeper.is_manual;
 
         let task = self.source.client.inner.pool.runtime.spawn(keeper.run(queued, closing));
-        self.keeper = Some(KeeperHandle { is_manual, channels: Some((commits, close)), task });
+        let channels = Some(KeeperChannels { commits, _close: close });
+        self.keeper = Some(KeeperHandle { is_manual, channels, task });
         self
     }
 
@@ -124,8 +132,8 @@ impl Consumer {
         self.settle_cancelled_commit().await?;
         self.maybe_mark_done();
 
-        // Buffered records need no wait, so this loop alone could keep the client's tasks from
-        // running.
+        // A buffered record is returned without a wait. Yield now and then, so that the program's
+        // loop does not starve the client's tasks.
         tokio::task::consume_budget().await;
         match self.await_record().await {
             Ok(delivery) => Ok(delivery),
@@ -194,8 +202,8 @@ impl Consumer {
             return Err(usage("no transaction can move a cursor of the whole log; consume a stream or a topic").into());
         }
 
-        // No record was delivered since a cancelled call, so a second transaction would store the
-        // results of the same records again.
+        // If a cancelled call is still pending, no record was delivered since. A second transaction
+        // would then store the results of the same records again.
         let is_retry = self.pending.as_ref().map(|pending| pending.transaction.has_same_lines(&transaction));
         if is_retry == Some(true) {
             return Ok(self.await_commit().await?);
@@ -206,9 +214,9 @@ impl Consumer {
         }
 
         let (reply, answer) = oneshot::channel();
-        if let Some((commits, _)) = self.keeper.as_ref().and_then(|keeper| keeper.channels.as_ref()) {
-            // If the task has ended, the dropped reply says so.
-            let _ = commits.send(Commit { transaction: transaction.clone(), reply });
+        if let Some(channels) = self.keeper.as_ref().and_then(|keeper| keeper.channels.as_ref()) {
+            // This fails only if the keeper has ended. `await_commit` then finds `reply` dropped.
+            let _ = channels.commits.try_send(Commit { transaction: transaction.clone(), reply });
         }
         self.pending = Some(PendingCommit { transaction, answer });
         Ok(self.await_commit().await?)
@@ -282,12 +290,13 @@ impl Consumer {
         }
     }
 
-    /// Takes the next record, if it has arrived. Drops the reading once its tenure has ended.
+    /// Takes the next record, if it has arrived. Drops the reading if the lock was lost.
     fn try_deliver(&mut self) -> Option<Delivery> {
         let reading = self.reading.as_mut()?;
         let delivery = reading.try_next(&self.source);
 
-        // The task reads the position for the next tenure under the same lock.
+        // The check of the tenure and the note of the delivery are one update. Otherwise the keeper
+        // could begin the next tenure between them, at a position before this record.
         let is_current = !reading.has_expired()
             && self.shared.update(|progress| {
                 let is_current = progress.tenure == reading.tenure;
@@ -309,7 +318,8 @@ impl Consumer {
     fn on_item(&mut self, item: Item) -> Result<(), Failure> {
         let Some(reading) = &self.reading else { return Ok(()) };
         let in_own_offsets = |next| (self.source.kind != Kind::Topic).then_some((0, next));
-        // A stream's cursor stays before a gap: at its beginning, it has missed no tombstone.
+        // Only the log's cursor passes gaps. If a stream's cursor left offset 0 without a record, a
+        // restart would wrongly report the tombstones in that gap as missed.
         let in_log = |next| (self.source.kind == Kind::Log).then_some((0, next));
 
         let passed = match item {
@@ -358,13 +368,13 @@ impl Consumer {
             return answer;
         }
 
-        // The task has ended, perhaps while the transaction was in flight.
+        // The keeper has ended, perhaps while the transaction was in flight.
         let _ = self.changes.wait_for(|progress| progress.failure.is_some()).await;
         Err(Failure { outcome: Outcome::Unknown, ..self.shared.fail(vanished(Outcome::Unknown)) })
     }
 
-    /// Waits for a `commit_with` that was cancelled. The program has not seen a refusal of it, so a
-    /// later commit must not pass its records.
+    /// Waits for a `commit_with` that was cancelled. Its refusal ends the consumer, because a later
+    /// commit would otherwise move the cursor past records whose results were never stored.
     async fn settle_cancelled_commit(&mut self) -> Result<(), ConsumeError> {
         match self.await_commit().await.and_then(|_| self.check()) {
             Ok(()) => Ok(()),
@@ -376,7 +386,7 @@ impl Consumer {
         self.changes.borrow().failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Ends the consumer. Its task still stores what is done, and releases the lock.
+    /// Ends the consumer. The keeper still stores the position, and releases the lock.
     fn fail(&mut self, failure: Failure) -> ConsumeError {
         let first = self.shared.fail(failure);
         self.reading = None;

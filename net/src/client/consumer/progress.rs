@@ -1,6 +1,7 @@
-//! The state that a consumer shares with its task.
+//! The state that a consumer shares with its keeper.
 //!
-//! A record is first *delivered*, then *done*, and then *stored* in the cursor.
+//! A record is first *delivered*, then *done*, and then *stored* in the cursor. A *tenure* is a
+//! period in which the consumer holds its lock. A consumer without a lock has only one tenure.
 
 use std::sync::Mutex;
 
@@ -13,11 +14,11 @@ use crate::client::cursors::store::Offsets;
 
 #[derive(Debug, Default)]
 pub(super) struct Shared {
-    /// Its receivers wake for every change but that of a delivery.
+    /// Deliveries change the progress without waking the receivers. All other changes wake them.
     pub(super) progress: watch::Sender<Progress>,
     /// The reading of a new tenure, until the consumer takes it.
     pub(super) next_reading: Mutex<Option<Reading>>,
-    /// Makes the task store the position now.
+    /// Makes the keeper store the position now.
     pub(super) flush: Notify,
 }
 
@@ -27,9 +28,9 @@ pub(super) struct Progress {
     pub(super) delivered: Offsets,
     pub(super) done: Offsets,
     pub(super) stored: Offsets,
+    /// The last delivered record.
     pub(super) last: Option<RecordId>,
-    /// The number of times that the consumer has lost its lock. Only the reading with this number
-    /// may deliver.
+    /// The number of the present tenure. Only the reading with this number may deliver.
     pub(super) tenure: u64,
     /// The fencing token of the lock, once this tenure's position is known.
     pub(super) fence: Option<u64>,
@@ -48,7 +49,7 @@ impl Shared {
         result.expect("the sender has called the closure")
     }
 
-    /// Ends the consumer. Returns the first error that has done so.
+    /// Ends the consumer. Returns the earlier error if it has ended already.
     pub(super) fn fail(&self, failure: Failure) -> Failure {
         let first = self.update(|progress| progress.failure.get_or_insert(failure).clone());
         self.progress.send_modify(|_| {});

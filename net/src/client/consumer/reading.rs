@@ -35,7 +35,8 @@ impl Reading {
         Reading { tenure, lease_end, subscription, decoded: VecDeque::new(), peeked: None }
     }
 
-    /// Whether the lock has expired. The clock tells that sooner than a task can, after a pause.
+    /// Whether the lock has expired. This reads the clock, because after a pause of the process
+    /// the keeper has not noticed the expiry yet.
     pub(super) fn has_expired(&self) -> bool {
         self.lease_end.as_ref().is_some_and(|end| *end.borrow() <= since_boot())
     }
@@ -56,7 +57,7 @@ impl Reading {
         self.decoded.pop_front()
     }
 
-    /// Waits for the next item. Only after [`Reading::try_next`] has returned `None`.
+    /// Waits for the next item. Call it only after [`Reading::try_next`] has returned `None`.
     pub(super) async fn next_item(&mut self) -> Option<Result<Item, StreamError>> {
         match self.peeked.take() {
             Some(item) => Some(item),
