@@ -1,15 +1,13 @@
-//! The program of `docs/use/consumers.md`. It trims the log.
+//! The program of `docs/use/consumers.md` that resumes at a snapshot. It may trim the log.
 
 use std::error::Error;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use graven::{Client, ClientConfig, Item, Start, SubscribeOptions};
+use graven::{Client, ClientConfig, Start};
 use tokio::io::AsyncReadExt;
 
 const SNAPSHOT: &str = "total";
 const RECORDS_PER_SNAPSHOT: u64 = 1000;
-/// A move of the cursor waits for a commit. With one for each batch, a consumer falls behind.
-const MOVE_EVERY: Duration = Duration::from_millis(250);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -33,32 +31,17 @@ async fn follow(config: &ClientConfig, instance: &str) -> Result<(), Box<dyn Err
     let mut total: usize = text.trim().parse()?;
     let mut saved = snapshot.offset;
 
-    let mut options = SubscribeOptions::new(Start::Offset(saved));
-    // Dropped and compacted streams leave gaps in the log, which no snapshot replaces.
-    options.skip_gaps = true;
-    let mut items = client.subscribe_with(options).await?;
-    let mut next = saved;
-    let mut cursor_offset = saved;
-    let mut moved = Instant::now();
+    // No `.cursor(..)`: the state fits the snapshot's offset, and a cursor may be further on.
+    let mut records = client.consumer().start(Start::Offset(saved)).await?;
+    loop {
+        let batch = records.next_batch(100_000).await?;
+        let Some(last) = batch.last() else { return Ok(()) };
+        let next = last.offset + 1;
+        total += batch.iter().map(|record| record.payload.len()).sum::<usize>();
+        println!("{total} bytes below offset {next}");
 
-    while let Some(item) = items.next().await {
-        match item? {
-            Item::Records(batch) => {
-                total += batch.iter().map(|record| record.payload.len()).sum::<usize>();
-                next = batch.last() + 1;
-                println!("{total} bytes below offset {next}");
-            }
-            Item::Trimmed { to, .. } | Item::StreamTrimmed { to, .. } => {
-                return Err(format!("the records below {to} are trimmed").into());
-            }
-            // A heartbeat comes every second, so the cursor also reaches the last batch.
-            _ => {}
-        }
-
-        if next > cursor_offset && moved.elapsed() >= MOVE_EVERY {
-            cursor_offset = client.cursor(instance).advance(next).await?;
-            moved = Instant::now();
-        }
+        // This waits for a commit. The records that arrive meanwhile form the next batch.
+        client.cursor(instance).advance(next).await?;
 
         if next - saved >= RECORDS_PER_SNAPSHOT {
             if let Err(error) = client.put_snapshot(SNAPSHOT, next, total.to_string().as_bytes()).await {
@@ -69,5 +52,4 @@ async fn follow(config: &ClientConfig, instance: &str) -> Result<(), Box<dyn Err
             saved = next;
         }
     }
-    Ok(())
 }

@@ -123,9 +123,9 @@ fn the_consumers_survive_an_outage_and_a_trim() {
     let both_print = |text: &str| [&rust, &shell].iter().for_each(|consumer| consumer.wait_for(text));
     both_print("30 bytes below offset 10\n");
 
-    // The outage lasts until both consumers have given up.
+    // The outage lasts until the script has given up. The Rust program waits.
     terminal.dev.stop();
-    both_print("starting again");
+    shell.wait_for("starting again");
     terminal.dev.resume(&[SMALL_SEGMENTS]).expect("starts");
     append(&terminal.dev, 10);
     both_print("60 bytes below offset 20\n");
