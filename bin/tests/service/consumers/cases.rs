@@ -67,6 +67,27 @@ async fn a_record_is_done_only_at_the_next_poll_or_a_commit() {
 }
 
 #[tokio::test]
+async fn a_batch_has_the_live_records_of_several_entries() {
+    let (_dev, client) = with_orders().await;
+    let live = || client.stream("orders").consumer().start(Start::End);
+    let mut busy = live().await.unwrap();
+    let mut witness = live().await.unwrap();
+
+    // The witness lets the node send each record on its own.
+    let count = 20;
+    for _ in 0..count {
+        client.stream("orders").append(["live"]).await.unwrap();
+        next(&mut witness).await;
+    }
+
+    let mut sizes = Vec::new();
+    while sizes.iter().sum::<usize>() < count {
+        sizes.push(busy.next_batch(count).await.unwrap().len());
+    }
+    assert!(sizes.len() <= count / 4, "{sizes:?}");
+}
+
+#[tokio::test]
 async fn a_manual_consumer_stores_nothing_by_itself() {
     let (_dev, client) = with_orders().await;
     client.stream("orders").close().await.unwrap();

@@ -155,8 +155,15 @@ impl Consumer {
         }
         let Some(first) = self.next().await? else { return Ok(Vec::new()) };
 
-        let further = std::iter::from_fn(|| self.try_deliver()).take(max - 1);
-        Ok([first].into_iter().chain(further).collect())
+        let mut batch = vec![first];
+        while batch.len() < max {
+            if let Some(delivery) = self.try_deliver() {
+                batch.push(delivery);
+            } else if !self.skip_heartbeat() {
+                break;
+            }
+        }
+        Ok(batch)
     }
 
     /// Marks all deliveries as done, and returns once the cursor has passed them. Waits out an
@@ -312,6 +319,17 @@ impl Consumer {
             return None;
         }
         delivery
+    }
+
+    /// Skips the next item if it only reports progress, and returns whether it did. A node sends
+    /// such an item after each live entry, which must not end a batch. Unlike
+    /// [`Consumer::on_item`], this marks nothing as done.
+    fn skip_heartbeat(&mut self) -> bool {
+        let Some(item) = self.reading.as_mut().and_then(Reading::take_heartbeat) else { return false };
+        if matches!(item, Item::CaughtUp { .. }) {
+            self.source.state.send_if_modified(become_live);
+        }
+        true
     }
 
     /// Handles an item without records.

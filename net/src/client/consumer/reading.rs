@@ -57,6 +57,11 @@ impl Reading {
         self.decoded.pop_front()
     }
 
+    /// Takes the item at which [`Reading::try_next`] has stopped, if it only reports progress.
+    pub(super) fn take_heartbeat(&mut self) -> Option<Item> {
+        self.peeked.take_if(|item| matches!(item, Ok(Item::Progress { .. } | Item::CaughtUp { .. })))?.ok()
+    }
+
     /// Waits for the next item. Call it only after [`Reading::try_next`] has returned `None`.
     pub(super) async fn next_item(&mut self) -> Option<Result<Item, StreamError>> {
         match self.peeked.take() {
