@@ -83,7 +83,7 @@ ROWS = [
     compared("one reader, 200 appends/s, p50", "ms", ONE, "p50"),
     compared("100 readers, 100 appends/s, p50", "ms", HUNDRED, "p50"),
     compared("1,000 readers, 10 appends/s, p99", "ms", QUIET, "p99"),
-    compared("1,000 readers, 100 appends/s (overload), p99", "ms", BUSY, "p99"),
+    compared("1,000 readers, 100 appends/s, p99", "ms", BUSY, "p99"),
     compared("the nodes' processor time for each delivery", "us", BUSY, "nodes us"),
     compared("1,000 streams with a reader each, 333 appends/s, p99", "ms", SPREAD, "p99"),
     compared(f"catching up on {REPLAYED_RECORDS:,} single appends", "ms", Replay(), "ms"),

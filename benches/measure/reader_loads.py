@@ -7,7 +7,7 @@ import os
 import select
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +20,7 @@ from peers import HERE, Peers
 
 sys.path.append(str(HERE.parents[1] / "tests/links"))
 
-from hosts import Host, missing_prerequisite
+from hosts import Host, Word, missing_prerequisite
 from spread import wait_for
 
 # Enough for 1,000 clients with several sockets each.
@@ -120,7 +120,8 @@ def loopback_host(bench: Bench) -> Iterator[tuple[Host, Path]]:
 
 
 @contextmanager
-def graven_servers(bench: Bench, *settings: str) -> Iterator[Servers]:
+def graven_servers(bench: Bench, *settings: str, launcher: Sequence[Word] = ()) -> Iterator[Servers]:
+    """Three nodes. `launcher` has the words before each node's command."""
     graven = bench.program("graven")
     nodes = [f"--node={name}=127.0.0.1:{port}" for name, port in GRAVEN_PORTS.items()]
     # A new node prepares small segments sooner.
@@ -129,10 +130,11 @@ def graven_servers(bench: Bench, *settings: str) -> Iterator[Servers]:
     with loopback_host(bench) as (host, home):
         host.run(graven, "init", "--dir", home, *nodes, *options)
 
-        def start(arguments: str) -> "subprocess.Popen[str]":
-            return host.start(graven, *arguments.split(), cwd=home, stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT)
+        def start(arguments: str, *before: Word) -> "subprocess.Popen[str]":
+            command = [*before, graven, *arguments.split()]
+            return host.start(*command, cwd=home, stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT)
 
-        pids = [start(f"start --config {name}/graven.toml").pid for name in GRAVEN_PORTS]
+        pids = [start(f"start --config {name}/graven.toml", *launcher).pid for name in GRAVEN_PORTS]
         wait_for("n1 to lead", lambda: start("--client client.toml transfer n1").wait() == 0, pause_s=0.1)
         yield Servers(pids, Clients(bench.program("graven-readers"), host, home))
 

@@ -6,8 +6,9 @@ with Maven and Java 17, and its client with pip; a peer that cannot be installed
 benches/measure/results.json, so a run of some sections keeps the others. The exit status is 1 if a
 measurement has failed.
 
-The sections `zones`, `pauses`, `regions`, `batching`, `leader` and `consumers` need root, and some of them a C
-compiler or openssl. The section `wal` needs 8 GB of free memory. Each section's file describes its method.
+The sections `zones`, `pauses`, `regions`, `batching`, `leader`, `consumers` and `consumer-cost` need root, and some of
+them a C compiler or openssl. The section `wal` needs 8 GB of free memory. `zones` also runs `pauses`, and `consumers`
+runs `consumer-cost`. Each section's file describes its method.
 """
 
 import argparse
@@ -37,6 +38,7 @@ import batching  # noqa: E402
 import beside  # noqa: E402
 import bucket  # noqa: E402
 import chart  # noqa: E402
+import consumer_cost  # noqa: E402
 import consumers  # noqa: E402
 import curve_chart  # noqa: E402
 import disk  # noqa: E402
@@ -77,6 +79,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "readers": (idle_readers.measure, []),
     "nats": (beside.measure_nats, [Peers.nats_server]),
     "consumers": (consumers.measure, [Peers.nats_server, Peers.nats_readers]),
+    "consumer-cost": (consumer_cost.measure, []),
     "clients": (languages.measure, [Peers.nats_server, languages.libraries]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
     "embedding": (embedding.measure, [Peers.raft_libraries]),
@@ -188,6 +191,7 @@ def blocks(results: dict[str, Any]) -> dict[str, Block]:
         "limits": compared("limits", alone.APPEND_ROWS, "ratio to the limit"),
         "batching": block("batching", batching.render),
         "consumers": block("consumers", consumers.render),
+        "consumer-cost": block("consumer-cost", consumer_cost.render),
         "subscriber": block("limits", alone.render_subscriber),
         "disk": block("disk", disk.render),
         "curve": block("zones", zones.render_curve),
@@ -229,11 +233,17 @@ def machine_list(results: dict[str, Any]) -> str:
     return "".join(lines) or f"{UNMEASURED}\n"
 
 
+def build_note(section: dict[str, Any]) -> str:
+    if section["is_debug"]:
+        return ", debug build"
+    return ", build with the profile `gate`, which is less optimised than a release" if section.get("is_gate") else ""
+
+
 def origin_note(results: dict[str, Any], sections: list[str]) -> str:
     """Names the machine of these sections, or of each if they differ."""
     letters = machine_letters(results)
     origins = {
-        name: f"Machine {letters[section['machine']]}" + (", debug build" if section["is_debug"] else "")
+        name: f"Machine {letters[section['machine']]}{build_note(section)}"
         for name, section in results.items()
         if name in sections
     }
@@ -328,6 +338,8 @@ def main() -> None:
     names = options.sections or [name for name in SECTIONS if name not in OPTIONAL]
     if "zones" in names and "pauses" not in names:
         names.append("pauses")
+    if "consumers" in names and "consumer-cost" not in names:
+        names.append("consumer-cost")
     measured = {name: program_of(name, options.programs) for name in names}
     options.work.mkdir(parents=True, exist_ok=True)
     # Before all measurements. The section reports a failure.
@@ -345,6 +357,8 @@ def main() -> None:
             bench = Bench(programs, Path(scratch), rounds, options.tiny)
             SECTIONS[name][0](bench, peers, figures)
         origin = {"machine": machine(options.work), "build": build, "is_debug": programs.name == "debug"}
+        if programs.name == "gate":
+            origin["is_gate"] = True
         if name != "wal":
             origin["commit"] = commit_of(measured[name])
         results[name] = origin | vars(figures)

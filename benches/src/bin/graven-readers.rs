@@ -4,6 +4,8 @@
 //!   appends single records to them in turn, `RATE` a second.
 //! - `read NAME STREAMS RECORDS READERS [CONNECTIONS]` spreads readers over these streams. By
 //!   default, each reader has its own connection.
+//! - `consume NAME 1 RECORDS CURSOR` reads one stream with a `Consumer` that has this cursor. It
+//!   polls the consumer only after `ready` was answered.
 //!
 //! `RECORDS` is the total of all streams, and `GRAVEN_CLIENT` names the client file. A record
 //! contains the time of its append, so both processes must run on one machine.
@@ -17,12 +19,13 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use graven::{Client, ClientConfig, Item, NamedStream, Start, SubscribeOptions, Subscription};
+use graven::{Client, ClientConfig, Consumer, Item, NamedStream, Start, SubscribeOptions, Subscription};
 use graven_benches::dev::Result;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, JoinSet};
 
-const USAGE: &str = "usage: write NAME STREAMS RECORDS RATE, or read NAME STREAMS RECORDS READERS [CONNECTIONS]";
+const USAGE: &str = "usage: write NAME STREAMS RECORDS RATE, read NAME STREAMS RECORDS READERS [CONNECTIONS], or \
+    consume NAME 1 RECORDS CURSOR";
 const RECORD_BYTES: usize = 256;
 /// The limit for unacknowledged appends, and for connections that are being opened.
 const MAX_IN_FLIGHT: usize = 64;
@@ -62,6 +65,7 @@ async fn main() -> Result<()> {
         ("write", [rate]) => load.write(positive(rate)?).await,
         ("read", [readers]) => load.read(positive(readers)?, positive(readers)?).await,
         ("read", [readers, connections]) => load.read(positive(readers)?, positive(connections)?).await,
+        ("consume", [cursor]) if load.streams == 1 => load.consume(cursor).await,
         _ => Err(USAGE.into()),
     }
 }
@@ -138,6 +142,17 @@ impl Load {
         report(latencies_ms, begun.elapsed())
     }
 
+    /// Like [`Load::read`], for one `Consumer`.
+    async fn consume(&self, cursor: &str) -> Result<()> {
+        let begun = Instant::now();
+        let client = Client::connect(self.config.clone()).await?;
+        let consumer = client.stream(&self.stream_name(0)).consumer().cursor(cursor).await?;
+        print_and_wait("ready")?;
+
+        let latencies_ms = tokio::spawn(receive_singly(consumer, self.records)).await??;
+        report(latencies_ms, begun.elapsed())
+    }
+
     fn stream_name(&self, number: usize) -> String {
         format!("{}/{}", self.name, number % self.streams)
     }
@@ -168,14 +183,27 @@ async fn receive(mut subscription: Subscription, records: usize) -> Result<Vec<f
             continue;
         };
         for record in batch.iter_borrowed() {
-            let timestamp = record.payload.first_chunk().ok_or("a record has no timestamp")?;
-            latencies_ms.push(now_ms() - f64::from_le_bytes(*timestamp));
+            latencies_ms.push(age_ms(&record.payload)?);
         }
     }
 
     // The reader stays subscribed, so that the nodes' processor time does not include its leaving.
     tokio::spawn(async move { while subscription.next().await.is_some() {} });
     Ok(latencies_ms)
+}
+
+async fn receive_singly(mut consumer: Consumer, records: usize) -> Result<Vec<f64>> {
+    let mut latencies_ms = Vec::with_capacity(records);
+    while latencies_ms.len() < records {
+        let record = consumer.next().await?.ok_or("the stream is closed")?;
+        latencies_ms.push(age_ms(&record.payload)?);
+    }
+    Ok(latencies_ms)
+}
+
+fn age_ms(payload: &[u8]) -> Result<f64> {
+    let timestamp = payload.first_chunk().ok_or("a record has no timestamp")?;
+    Ok(now_ms() - f64::from_le_bytes(*timestamp))
 }
 
 fn report(mut latencies_ms: Vec<f64>, duration: Duration) -> Result<()> {
