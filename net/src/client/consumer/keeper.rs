@@ -53,10 +53,10 @@ pub(super) struct Commit {
 
 impl Keeper {
     /// Runs until an error ends the consumer, or until `commits` and `closing` are closed and the
-    /// last position is stored. That last work gets one timeout, and the lock's release another.
+    /// last position is stored. Storing it may take one timeout, and releasing the lock another.
     pub(super) async fn run(
         self,
-        commits: mpsc::UnboundedReceiver<Commit>,
+        commits: mpsc::Receiver<Commit>,
         closing: oneshot::Receiver<()>,
     ) -> Result<(), Failure> {
         let pool = &self.source.client.inner.pool;
@@ -79,7 +79,7 @@ impl Keeper {
         result
     }
 
-    async fn keep_position(&self, mut commits: mpsc::UnboundedReceiver<Commit>) -> Result<(), Failure> {
+    async fn keep_position(&self, mut commits: mpsc::Receiver<Commit>) -> Result<(), Failure> {
         loop {
             let commit = tokio::select! {
                 commit = commits.recv() => commit,
@@ -123,10 +123,12 @@ impl Keeper {
 
     async fn try_store(&self, store: &mut CursorStore) -> Result<(), Failure> {
         let done = self.shared.progress.borrow().done.clone();
+        self.check_history().await?;
+
         loop {
             let Err(error) = store.store(&done).await else { return Ok(()) };
 
-            // A predecessor's moves carry no fence, so one may arrive after it has lost the lock.
+            // Moves carry no fence, so a move by the lock's previous holder may arrive late.
             let may_adopt = self.exclusive.is_some() && !self.is_manual && error.code() == ErrorCode::Conflict;
             let before = store.offsets();
             if may_adopt {
@@ -138,18 +140,31 @@ impl Keeper {
         }
     }
 
-    /// Turns a move's `not_found` into `conflict` if only the cursor is gone, and not its stream.
+    async fn check_history(&self) -> Result<(), Failure> {
+        let last = self.shared.progress.borrow().last;
+        self.source.check_history(last).await
+    }
+
+    /// Finds out why a move has not found its cursor or its offset: the stream was dropped or
+    /// restored, or only the cursor was removed.
     async fn explain(&self, failure: Failure) -> Failure {
-        let is_cursor_gone = failure.code == ErrorCode::NotFound && self.source.check_id().await.is_ok();
-        if is_cursor_gone { moved_cursor(&self.cursor) } else { failure }
+        if !matches!(failure.code, ErrorCode::NotFound | ErrorCode::OutOfRange) {
+            return failure;
+        }
+        match self.until_answered(|| self.check_history()).await {
+            Ok(()) if failure.code == ErrorCode::NotFound => moved_cursor(&self.cursor),
+            Ok(()) => failure,
+            Err(cause) => cause,
+        }
     }
 
     fn publish(&self, store: &CursorStore) {
         self.shared.progress.send_modify(|progress| progress.stored = store.offsets());
     }
 
-    /// Reads the cursor, and adopts the moves of other instances. Fails if it was moved back behind
-    /// this consumer's records, or with `manual` at all under uncommitted ones.
+    /// Reads the cursor, and adopts the moves of other instances. Fails if the cursor was removed,
+    /// or moved back after this consumer has read records. With `manual`, any foreign move fails
+    /// while there are uncommitted deliveries.
     async fn reload(&self, store: &mut CursorStore) -> Result<(), Failure> {
         let found = self.source.load_cursor(&self.cursor).await?;
         let stored = store.offsets();
@@ -176,7 +191,7 @@ impl Keeper {
         loop {
             let fence = self.await_fence(lost_fence).await?;
             let mut store = self.store.lock().await;
-            self.until_answered(|| self.source.check_id()).await?;
+            self.until_answered(|| self.check_history()).await?;
 
             let stored = store.offsets();
             let mut whole = transaction.clone().under_lock(fence);
@@ -195,6 +210,12 @@ impl Keeper {
                     committed
                 }
                 Err(failure) if failure.outcome == Outcome::Unknown => return Err(failure),
+                // The next attempt checks the history again, which an outage may have changed.
+                Err(failure) if self.source.client.inner.pool.is_outage(&failure) => {
+                    drop(store);
+                    sleep(RETRY_AFTER).await;
+                    continue;
+                }
                 Err(failure) if failure.number("line") < Some(first_own_line) => return Ok(Err(failure)),
                 Err(failure) if failure.code == ErrorCode::Fenced => {
                     lost_fence = fence;
@@ -223,8 +244,8 @@ impl Keeper {
         if store.explains(&found) { Ok(None) } else { Err(unknown(moved_cursor(&self.cursor))) }
     }
 
-    /// Returns the fencing token for a transaction, if the consumer has a lock. After a loss, waits
-    /// until it has the lock again, or until a successor has moved the cursor.
+    /// Returns the fencing token for a transaction, if the consumer is exclusive. Waits for a token
+    /// other than `lost`, and fails if a successor moves the cursor meanwhile.
     async fn await_fence(&self, lost: Option<u64>) -> Result<Option<u64>, Failure> {
         while self.exclusive.is_some() {
             let fence = self.shared.progress.borrow().fence;
@@ -241,7 +262,7 @@ impl Keeper {
         Ok(None)
     }
 
-    /// Takes the lock, and takes it again after each loss. Ends only with a lasting error.
+    /// Takes the lock, and takes it again if its session expires. Ends only with a lasting error.
     async fn keep_lock(&self) -> Failure {
         let Some(exclusive) = &self.exclusive else { return std::future::pending().await };
         loop {
