@@ -14,6 +14,7 @@ mod append;
 mod arrivals;
 mod catch_up;
 mod cluster;
+mod cut;
 mod failover;
 mod floor;
 mod fsync;
@@ -24,6 +25,7 @@ mod load;
 mod lock;
 mod log;
 mod pace;
+mod place;
 mod quic;
 mod read;
 mod report;
@@ -44,6 +46,7 @@ subcommands! {
     /// hidden: they are worker processes that other benchmarks start.
     Benchmark {
         Fsync(fsync::Fsync),
+        Cut(cut::Cut),
         Quic(quic::Quic),
         Append(append::Append),
         Http(http::Http),
@@ -62,8 +65,8 @@ subcommands! {
 impl Bench {
     pub(super) fn run(&self, global: &Global) -> CliResult<ExitCode> {
         // Worker processes skip the warning about an unoptimised build, because their parent
-        // process has already printed it.
-        if !matches!(self.benchmark, Benchmark::QuicListener(_) | Benchmark::FloorNode(_)) {
+        // process has already printed it. A power cut measures no speed.
+        if !matches!(self.benchmark, Benchmark::QuicListener(_) | Benchmark::FloorNode(_) | Benchmark::Cut(_)) {
             crate::out::note_slow_build(global);
         }
         self.benchmark.run(global)
@@ -93,8 +96,12 @@ fn parse_record_size(text: &str) -> Result<usize, String> {
 }
 
 fn parse_seconds(text: &str) -> Result<f64, String> {
-    let seconds = text.parse().ok().filter(|seconds| (0.001..=3600.0).contains(seconds));
-    seconds.ok_or_else(|| format!("{text:?} is not a number of seconds from 0.001 to 3600"))
+    parse_seconds_up_to(text, 3600.0)
+}
+
+fn parse_seconds_up_to(text: &str, max: f64) -> Result<f64, String> {
+    let seconds = text.parse().ok().filter(|seconds| (0.001..=max).contains(seconds));
+    seconds.ok_or_else(|| format!("{text:?} is not a number of seconds from 0.001 to {max}"))
 }
 
 async fn join_all<T: 'static>(mut tasks: JoinSet<CliResult<T>>) -> CliResult<Vec<T>> {

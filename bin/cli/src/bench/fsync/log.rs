@@ -6,12 +6,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use graven_frame::{Body, GROUP_HEADER_BYTES, GroupBuilder, GroupHeaderSpec, RECORD_HEADER_BYTES};
-use graven_wal::{AppendError, CreateError, Options, PrepareState, RealDisk, SyncMethod, Wal};
+use graven_wal::{CreateError, Options, PrepareState, RealDisk, SyncMethod, Wal};
 
 use super::measure::{Stop, Target};
 use super::raw::Method;
-use crate::bench::log::{create_log, records_after};
-use crate::error::{CliResult, ErrorCode, Failure};
+use crate::bench::log::{append_failure, create_log, log_failure, records_after};
+use crate::error::CliResult;
 
 pub(super) struct LogTarget {
     wal: Wal<RealDisk>,
@@ -64,9 +64,9 @@ impl LogTarget {
         match create_log(dir, &options) {
             Ok(()) => {}
             Err(CreateError::Config { .. }) => return Ok(None),
-            Err(error) => return Err(failure(&error)),
+            Err(error) => return Err(log_failure(&error)),
         }
-        let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| failure(&error))?;
+        let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| log_failure(&error))?;
         graven_wal::watch_syncs(on_sync);
         let stop = stop.clone();
         let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, segment_bytes, unreleased_bytes: 0, stop };
@@ -101,7 +101,7 @@ impl Target for LogTarget {
     fn begin(&mut self, batch_bytes: usize) -> CliResult {
         let payload = vec![0xa5; batch_bytes.saturating_sub(GROUP_HEADER_BYTES + RECORD_HEADER_BYTES)];
         let mut builder = GroupBuilder::new();
-        builder.push(&[], &payload).map_err(|error| failure(&error))?;
+        builder.push(&[], &payload).map_err(|error| log_failure(&error))?;
         let group = builder.finish(GroupHeaderSpec::default());
         // Computes the body's checksum outside the measured time. A real node also knows the
         // checksum before the entry is built.
@@ -137,16 +137,4 @@ impl Target for LogTarget {
         }
         Ok(())
     }
-}
-
-fn append_failure(error: AppendError) -> Failure {
-    match error {
-        AppendError::DiskFull { .. } => Failure::new(ErrorCode::DiskFull, format!("graven's log: {error}")),
-        _ => failure(&error),
-    }
-}
-
-fn failure(error: &dyn std::error::Error) -> Failure {
-    let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
-    Failure::internal(format!("graven's log: {error}{cause}"))
 }

@@ -190,7 +190,7 @@ impl RawFile {
             #[cfg(target_os = "linux")]
             Method::DirectDsync => {
                 let file = options.custom_flags(O_DSYNC | rustix::fs::OFlags::DIRECT.bits() as i32).open(path)?;
-                self.unit = super::place::direct_unit(&file);
+                self.unit = crate::bench::place::direct_unit(&file);
                 file
             }
             #[cfg(not(target_os = "linux"))]

@@ -4,10 +4,10 @@ use serde_json::{Value, json};
 
 use super::group_commit::{self, GroupCommit};
 use super::measure::Figures;
-use super::place::Place;
 use super::raw::{Method, Prepared};
 use super::verdict::Verdict;
 use crate::bench::latencies::Latencies;
+use crate::bench::place::Place;
 use crate::out::{human_size, table};
 
 pub(super) struct Report {

@@ -4,11 +4,11 @@
 use serde_json::{Value, json};
 
 use super::measure::Quartiles;
-use super::place::Place;
 use super::raw::Method;
 use super::show::rounded;
 use super::suitability::{Grade, Suitability};
 use crate::bench::median;
+use crate::bench::place::Place;
 
 /// A sync rate (per second) that is too high for any disk that really makes writes durable.
 pub(super) const TOO_GOOD: f64 = 100_000.0;

@@ -96,7 +96,7 @@ impl Report {
             .map_err(|error| Failure::usage(format!("cannot create {}: {error}", self.output.display())))?;
 
         // Check the machine's load average now, before the benchmarks add their own load.
-        let mut warnings = Vec::from_iter(super::fsync::busy());
+        let mut warnings = Vec::from_iter(super::place::busy());
         for warning in &warnings {
             note(global, format_args!("warning: {warning}"));
         }

@@ -1,6 +1,7 @@
 //! The file system, device, mount options and write cache of a directory.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The file system and device that hold a directory.
@@ -19,8 +20,7 @@ impl Place {
     /// are `unknown`.
     pub(super) fn of(dir: &Path) -> Place {
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        let Some(mount) = mount_of(&mounts, &dir) else {
+        let Some(mount) = Mount::of(&dir) else {
             let [filesystem, device, mount_options, write_cache] = [UNKNOWN; 4].map(str::to_owned);
             return Place { filesystem, device, mount_options, write_cache };
         };
@@ -67,12 +67,28 @@ impl std::fmt::Display for Place {
 
 /// Returns a warning if the load average exceeds the number of cores. On such a busy machine, the
 /// benchmark would wait for a CPU after each sync.
-pub(in crate::bench) fn busy() -> Option<String> {
+pub(super) fn busy() -> Option<String> {
     let load = fs::read_to_string("/proc/loadavg").ok()?;
     let load: f64 = load.split(' ').next()?.parse().ok()?;
     let cores = std::thread::available_parallelism().ok()?.get();
     (load > cores as f64)
         .then(|| format!("this machine is busy (load {load} on {cores} cores): other processes slow the disk down"))
+}
+
+/// The mount point of the file system that holds `dir`, which must exist and contain no links.
+pub(super) fn mount_point(dir: &Path) -> PathBuf {
+    if let Some(mount) = Mount::of(dir) {
+        return mount.point;
+    }
+
+    // Without `/proc`, the highest directory on the same device.
+    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+    dir.ancestors().take_while(|ancestor| device(ancestor) == device(dir)).last().unwrap_or(dir).to_owned()
+}
+
+/// Whether `/proc` shows two paths without links on the same file system.
+pub(super) fn share_file_system(one: &Path, other: &Path) -> bool {
+    Mount::of(one).zip(Mount::of(other)).is_some_and(|(one, other)| one.number == other.number)
 }
 
 /// A parsed line of `/proc/self/mountinfo`.
@@ -82,6 +98,14 @@ struct Mount {
     filesystem: String,
     device: String,
     options: String,
+    point: PathBuf,
+}
+
+impl Mount {
+    fn of(path: &Path) -> Option<Mount> {
+        let mounts = fs::read("/proc/self/mountinfo").ok()?;
+        mount_of(&String::from_utf8_lossy(&mounts), path)
+    }
 }
 
 /// Finds the mount that holds `dir`: the one with the longest mount point that is a prefix of
@@ -113,6 +137,7 @@ fn mount_of(mounts: &str, dir: &Path) -> Option<Mount> {
             filesystem: filesystem.to_owned(),
             device: unescape(device),
             options: options.join(","),
+            point,
         };
         best = Some((depth, mount));
     }
@@ -151,8 +176,6 @@ fn queue_setting(number: &str, setting: &str) -> Option<String> {
 /// The alignment in bytes that is required for `O_DIRECT` writes to `file`.
 #[cfg(target_os = "linux")]
 pub(super) fn direct_unit(file: &fs::File) -> usize {
-    use std::os::linux::fs::MetadataExt;
-
     use rustix::fs::{AtFlags, StatxFlags, statx};
     if let Ok(found) = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) {
         let told = StatxFlags::from_bits_retain(found.stx_mask).contains(StatxFlags::DIOALIGN);
@@ -160,7 +183,7 @@ pub(super) fn direct_unit(file: &fs::File) -> usize {
             return found.stx_dio_offset_align as usize;
         }
     }
-    let number = file.metadata().map(|found| found.st_dev()).unwrap_or(0);
+    let number = file.metadata().map(|found| found.dev()).unwrap_or(0);
     let number = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
     queue_setting(&number, "logical_block_size").and_then(|text| text.parse().ok()).unwrap_or(DIRECT_UNIT)
 }
