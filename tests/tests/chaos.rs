@@ -14,9 +14,6 @@ use serde_json::Value;
 /// Enough for about one fault of each kind. `.ci/run` also runs half a minute with a new seed.
 const SMOKE_SECONDS: u64 = 12;
 const LONG_SECONDS: u64 = 30 * 60;
-/// Power cuts of one cluster, and of twenty.
-const SMOKE_POWER_CUTS: u64 = 3;
-const LONG_POWER_CUTS: u64 = 60;
 /// Each run keeps two cores busy, so parallel runs would slow each other down.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
@@ -72,16 +69,49 @@ fn a_cluster_that_is_cut_killed_and_stopped_keeps_its_promises() {
     }
 }
 
+/// Makes `smoke_cuts` or `long_cuts` power cuts. Returns the report, unless a part was skipped.
+fn cut_power(smoke_cuts: u64, long_cuts: u64, arguments: &[&str]) -> Option<Value> {
+    let cuts = if is_long() { long_cuts } else { smoke_cuts };
+    let (skipped, report) =
+        run(&[&["--seed", &seed(), "--only-power-cuts", "--power-cuts", &cuts.to_string()], arguments].concat());
+    assert!(skipped || report["power_cuts"].as_u64().expect("number") >= cuts, "{report}");
+    (!skipped).then_some(report)
+}
+
 /// Every acknowledged record survives repeated power cuts of all nodes.
 #[test]
 fn a_cluster_that_loses_power_keeps_what_it_acknowledged() {
-    let cuts = if is_long() { LONG_POWER_CUTS } else { SMOKE_POWER_CUTS };
-    let (skipped, report) = run(&["--seed", &seed(), "--only-power-cuts", "--power-cuts", &cuts.to_string()]);
-    let done = report["power_cuts"].as_u64().expect("number");
-    if skipped {
-        assert_eq!(done, 0);
-    } else {
-        assert!(done >= cuts, "{report}");
+    cut_power(3, 108, &[]);
+}
+
+/// Nine cuts meet each file system with each sync method.
+#[test]
+fn a_journal_that_loses_power_keeps_what_it_acknowledged() {
+    cut_power(9, 900, &["--journal"]);
+}
+
+/// The number of cuts under `graven bench cut` that had `result`. `None` after a skip.
+fn count_results(result: &str, smoke_cuts: u64, long_cuts: u64, arguments: &[&str]) -> Option<u64> {
+    let program = Path::new(env!("CARGO_BIN_EXE_chaos")).with_file_name("graven");
+    if !program.exists() {
+        skipped(&format!("{} is not built", program.display()));
+        return None;
+    }
+
+    let program = program.to_str().expect("UTF-8");
+    let report = cut_power(smoke_cuts, long_cuts, &[&["--bench-cut", program], arguments].concat())?;
+    Some(report["results"].as_object().expect("results").values().filter_map(|results| results[result].as_u64()).sum())
+}
+
+#[test]
+fn bench_cut_does_not_accuse_an_honest_disk() {
+    assert_ne!(count_results("held", 3, 450, &[]), Some(0));
+}
+
+#[test]
+fn bench_cut_finds_disks_that_lose_synced_data() {
+    for flaw in ["ignores-flushes", "no-barriers"] {
+        assert_ne!(count_results("lost", 2, 180, &["--flaw", flaw]), Some(0), "{flaw}");
     }
 }
 

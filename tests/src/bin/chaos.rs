@@ -8,6 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use graven_tests::chaos::device::{self, Flushes};
+use graven_tests::chaos::power::Subject;
+use graven_tests::chaos::virtual_disks::Flaw;
 use graven_tests::chaos::{Ended, Links, Settings, embedded, nodes, run_on, skip, wires};
 
 /// Exit code after SIGINT, as shells report it: 128 + 2.
@@ -50,6 +53,15 @@ struct Arguments {
     /// Inject only power cuts
     #[arg(long, conflicts_with = "loopback")]
     only_power_cuts: bool,
+    /// Cut the power of journals instead of nodes
+    #[arg(long, requires = "only_power_cuts")]
+    journal: bool,
+    /// Cut the power of `PROGRAM bench cut` instead of nodes, and count its results
+    #[arg(long, value_name = "PROGRAM", requires = "only_power_cuts", conflicts_with = "journal")]
+    bench_cut: Option<PathBuf>,
+    /// Give the disks a defect that loses synced data
+    #[arg(long, requires = "only_power_cuts")]
+    flaw: Option<Flaw>,
     /// Run the key-value example, which embeds nodes, with kills, power cuts and replaced members
     #[arg(long, conflicts_with_all = ["nodes", "distant", "trims", "power_cuts", "only_power_cuts"])]
     embedded: bool,
@@ -76,6 +88,15 @@ enum Part {
         config: PathBuf,
         #[arg(long)]
         parent: u32,
+    },
+    /// Emulate disks with volatile caches
+    #[command(hide = true)]
+    Device {
+        #[arg(long)]
+        seed: u64,
+        #[arg(long)]
+        ignores_flushes: bool,
+        images: Vec<PathBuf>,
     },
     /// Hold a network namespace open
     #[command(hide = true)]
@@ -108,6 +129,9 @@ fn main() -> ExitCode {
     let done = match &arguments.part {
         Some(Part::Node { config, parent }) => nodes::serve(config, *parent),
         Some(Part::Kv { config, parent }) => embedded::serve(config, *parent),
+        Some(Part::Device { seed, ignores_flushes, images }) => {
+            device::serve(images, if *ignores_flushes { Flushes::Ignored } else { Flushes::Obeyed }, *seed)
+        }
         Some(Part::Hold { parent }) => wires::hold(*parent),
         Some(Part::Probe) => wires::probe(),
         Some(Part::Links) => graven_links::serve(),
@@ -139,6 +163,11 @@ fn storm(arguments: &Arguments) -> ExitCode {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         u64::from(now.subsec_nanos()) ^ now.as_secs()
     });
+    let subject = match &arguments.bench_cut {
+        Some(program) => Subject::Benchmark(program.clone()),
+        None if arguments.journal => Subject::Journal,
+        None => Subject::Nodes,
+    };
     let settings = Settings {
         time: Duration::from_secs_f64(arguments.minutes * 60.0),
         seed,
@@ -148,6 +177,8 @@ fn storm(arguments: &Arguments) -> ExitCode {
         trims: arguments.trims,
         power_cuts: if arguments.inside { arguments.power_cuts } else { 0 },
         only_power_cuts: arguments.only_power_cuts,
+        subject,
+        flaw: arguments.flaw,
     };
     static ASKED: AtomicBool = AtomicBool::new(false);
     if let Err(cause) = listen(&ASKED) {

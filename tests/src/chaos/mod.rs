@@ -3,7 +3,7 @@
 //! Nodes are child processes that run graven's daemon (`nodes`). A run has two parts:
 //!
 //! - Power cuts (`power`): all nodes of a cluster on virtual disks (`virtual_disks`) lose power at
-//!   the same moment.
+//!   the same moment, and with it a part of the disks' write caches (`device`).
 //! - Network cuts, kills and stops (`storm`), with each node in a network namespace of its own
 //!   (`wires`).
 //!
@@ -14,6 +14,7 @@
 //! A program that embeds nodes has a run of its own (`embedded`).
 
 pub mod clients;
+pub mod device;
 mod distance;
 pub mod embedded;
 pub mod events;
@@ -21,6 +22,7 @@ pub mod files;
 pub mod history;
 #[cfg(test)]
 mod history_tests;
+mod journal_cuts;
 mod locks;
 pub mod nodes;
 pub mod payload;
@@ -30,7 +32,9 @@ pub mod session;
 pub mod storm;
 pub mod virtual_disks;
 pub mod wires;
+pub mod witness;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -42,9 +46,10 @@ use self::clients::{ClientContext, Watch};
 use self::distance::Distance;
 use self::events::Events;
 use self::nodes::Nodes;
-use self::power::PowerCuts;
+use self::power::{PowerCuts, Subject};
 use self::session::Session;
 use self::storm::{Stop, Storm, Tally};
+use self::virtual_disks::Flaw;
 use self::wires::{Spaces, Wires};
 use crate::check::Violation;
 use crate::rng::Rng;
@@ -78,6 +83,10 @@ pub struct Settings {
     pub power_cuts: u64,
     /// Whether power cuts are the only faults.
     pub only_power_cuts: bool,
+    /// The program whose power is cut.
+    pub subject: Subject,
+    /// A defect of the disks whose power is cut.
+    pub flaw: Option<Flaw>,
 }
 
 /// The result of a run, printed as one line of JSON.
@@ -96,6 +105,9 @@ pub struct Report {
     pub tally: Tally,
     /// Power cuts; each hits all nodes of a cluster at the same moment.
     pub power_cuts: u64,
+    /// The results of `graven bench cut`, by file system and sync method.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub results: BTreeMap<String, witness::Results>,
     /// Acknowledged append calls.
     pub appends_ok: u64,
     /// Refused append calls.
@@ -220,9 +232,10 @@ fn cut_power(
     asked: &dyn Fn() -> bool,
     report: &mut Report,
 ) -> Result<(), Stop> {
-    let mut power = PowerCuts::new(&home.join("power"), events, asked);
-    let ended = power.run(settings.power_cuts, &mut Rng::new(settings.seed ^ POWER));
+    let mut power = PowerCuts::new(&home.join("power"), settings.flaw, events, asked);
+    let ended = power.run(&settings.subject, settings.power_cuts, &mut Rng::new(settings.seed ^ POWER));
     report.power_cuts = power.done;
+    report.results = power.results;
     match ended {
         Err(Stop::Unable(why)) => skip("power cuts", &why).map_err(Stop::Unable),
         other => other,

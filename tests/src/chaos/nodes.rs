@@ -55,7 +55,8 @@ impl Nodes {
     /// # Errors
     /// A file could not be created.
     pub fn create(home: &Path, count: u64, wires: Wires) -> Result<Nodes, String> {
-        Nodes::create_with(home, count, wires, vec![Setting::parse(&format!("wal.segment_bytes={SEGMENT_BYTES}"))?])
+        let settings = [&format!("wal.segment_bytes={SEGMENT_BYTES}"), "wal.sync=fdatasync"];
+        Nodes::create_with(home, count, wires, settings.into_iter().map(Setting::parse).collect::<Result<_, _>>()?)
     }
 
     pub(super) fn create_with(
@@ -89,6 +90,17 @@ impl Nodes {
         let joining = JoiningNode { dir: self.home.clone(), node, settings: Vec::new() };
         self.files.push(joining.create().map_err(|cause| cause.to_string())?.node_file);
         self.lives.push(Life::Down);
+        Ok(())
+    }
+
+    /// Sets `wal.sync` for the next start of each node.
+    pub(super) fn set_sync(&self, method: &str) -> Result<(), String> {
+        for file in &self.files {
+            let failed = |cause: std::io::Error| format!("cannot change {}: {cause}", file.display());
+            let text = std::fs::read_to_string(file).map_err(failed)?;
+            let old = text.lines().find(|line| line.starts_with("sync = ")).ok_or("a node's file has no wal.sync")?;
+            std::fs::write(file, text.replace(old, &format!("sync = \"{method}\""))).map_err(failed)?;
+        }
         Ok(())
     }
 

@@ -1,41 +1,47 @@
-//! Disks that can lose power: one file system for each node, on loop devices whose image is cloned
-//! while the nodes write.
+//! Real file systems that can lose power, each on a loop device over an [emulated
+//! disk](super::device).
 //!
-//! The image lies on btrfs, which clones a file in one step while writes to it wait. So a clone
-//! holds the writes that had reached the loop devices at one moment, without the page cache above
-//! them, as a disk does after a power cut.
-//!
-//! - All disks are ranges of one image, so that they lose power at the same moment. If one disk
-//!   were copied earlier, it could lack a vote or an entry that other nodes already rely on, and no
-//!   protocol survives that.
-//! - Each disk has a file system of its own. In a shared one, the sync of one node would also write
-//!   data that another node forgot to sync.
+//! - All disks lose power at the same moment. If one lost it earlier, it could lack a vote or an
+//!   entry that other nodes already rely on, and no protocol survives that.
+//! - Each node has a disk of its own. On a shared one, the sync of one node would also store data
+//!   that another node forgot to sync.
 //!
 //! The mounts belong to the mount namespace of this program, and loop devices detach with their
 //! last mount. So the kernel removes both when the run ends, also after a kill.
 
 use std::fs::{self, File};
-use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use super::device::{Device, Flushes, Moment};
 use super::wires::run;
+use crate::rng::Rng;
 
-/// Size of the btrfs, which lies in a sparse file.
-const STORE_BYTES: u64 = 2 << 30;
-/// Size of each node's disk: `mkfs.xfs` makes none below 300 MiB. A disk takes only the space that
-/// is written.
+/// Size of each disk: `mkfs.xfs` makes none below 300 MiB. An image takes only the space that is
+/// written.
 const DISK_BYTES: u64 = 512 << 20;
-/// Extension of a directory that is about to be copied to its disk.
-const MOVED: &str = "moved";
 
-/// The file system on the nodes' disks.
+/// The durable values of `wal.sync`.
+pub const SYNC_METHODS: [&str; 3] = ["fdatasync", "dsync", "direct"];
+
+/// The file system on the disks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileSystem {
-    /// ext4.
+    /// ext4, with a journal.
     Ext4,
     /// XFS.
     Xfs,
+    /// btrfs.
+    Btrfs,
+}
+
+/// A defect that makes disks lose synced data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Flaw {
+    /// The disks confirm flushes that they have not done
+    IgnoresFlushes,
+    /// The file systems are mounted with `nobarrier`, and send no flushes
+    NoBarriers,
 }
 
 impl FileSystem {
@@ -45,176 +51,157 @@ impl FileSystem {
         match self {
             FileSystem::Ext4 => "ext4",
             FileSystem::Xfs => "xfs",
+            FileSystem::Btrfs => "btrfs",
         }
     }
 
-    /// File systems whose `mkfs` is installed.
-    #[must_use]
-    pub fn available() -> Vec<FileSystem> {
-        let there = |kind: &FileSystem| run(Command::new(format!("mkfs.{}", kind.name())).arg("-V")).is_ok();
-        [FileSystem::Ext4, FileSystem::Xfs].into_iter().filter(there).collect()
+    /// The file systems that this machine can make and that can have `flaw`, from a random one on.
+    ///
+    /// # Errors
+    /// There is none, or one is missing although `GRAVEN_NO_SKIP=1` forbids skips.
+    pub fn available(flaw: Option<Flaw>, rng: &mut Rng) -> Result<Vec<FileSystem>, String> {
+        let mut found = Vec::new();
+        for system in [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs] {
+            match run(system.mkfs().arg("-V")) {
+                // XFS has no option to turn barriers off.
+                Ok(()) if system == FileSystem::Xfs && flaw == Some(Flaw::NoBarriers) => {}
+                Ok(()) => found.push(system),
+                Err(why) => super::skip(&format!("power cuts on {}", system.name()), &why)?,
+            }
+        }
+
+        if found.is_empty() {
+            return Err("no file system can be made".to_owned());
+        }
+        let first = rng.below(found.len() as u64) as usize;
+        found.rotate_left(first);
+        Ok(found)
+    }
+
+    fn mkfs(self) -> Command {
+        Command::new(format!("mkfs.{}", self.name()))
+    }
+
+    fn format(self, image: &Path) -> Result<(), String> {
+        let sparse = File::create_new(image).and_then(|file| file.set_len(DISK_BYTES));
+        sparse.map_err(|cause| format!("cannot write {}: {cause}", image.display()))?;
+
+        // On so small a disk, ext4 could get blocks of 1 KiB.
+        let options: &[&str] = if self == FileSystem::Ext4 { &["-b", "4096"] } else { &[] };
+        run(self.mkfs().arg("-q").args(options).arg(image))
     }
 }
 
-/// The disks of all nodes. Dropping this unmounts the disks and removes their image.
+/// Mounted disks. Dropping this unmounts them, and leaves their images.
 #[derive(Debug)]
 pub struct VirtualDisks {
-    /// The file with the btrfs.
-    store: PathBuf,
-    /// The mount point of the btrfs.
-    home: PathBuf,
-    /// The image in use.
-    image: PathBuf,
-    /// Number of images so far.
-    images: u32,
-    file_system: FileSystem,
-    /// The mount points of the disks, in the order of the nodes.
+    /// `None` while the power is off.
+    device: Option<Device>,
+    /// The mount point of the device's files.
+    files: PathBuf,
+    images: Vec<PathBuf>,
+    /// The mount point of each disk.
     places: Vec<PathBuf>,
-    /// Whether the image stays when this is dropped.
-    kept: bool,
+    /// The number of disks that are mounted, which are the first ones.
+    mounted: usize,
+    file_system: FileSystem,
+    flaw: Option<Flaw>,
+    rng: Rng,
 }
 
 impl VirtualDisks {
-    /// Mounts an empty btrfs in `directory`, which must exist.
+    /// Makes and mounts `count` empty disks in `directory`, which must not exist.
     ///
     /// # Errors
-    /// Rights, tools or loop devices are missing.
-    pub fn open(directory: &Path, file_system: FileSystem) -> Result<VirtualDisks, String> {
-        let (store, home) = (directory.join("store.btrfs"), directory.join("store"));
-        sparse(&store, STORE_BYTES)?;
-        run(Command::new("mkfs.btrfs").args(["--quiet", "--data", "single", "--metadata", "single"]).arg(&store))?;
-        fs::create_dir(&home).map_err(|cause| format!("cannot make {}: {cause}", home.display()))?;
-        // Without barriers a sync of a node takes a fifth of the time. They would only protect this
-        // btrfs, whose power is never cut.
-        run(Command::new("mount").args(["-t", "btrfs", "-o", "loop,nobarrier"]).args([&store, &home]))?;
-        let image = home.join("0.img");
-        Ok(VirtualDisks { store, home, image, images: 1, file_system, places: Vec::new(), kept: false })
+    /// Rights, tools, FUSE or loop devices are missing.
+    pub fn create(
+        directory: &Path,
+        count: usize,
+        file_system: FileSystem,
+        flaw: Option<Flaw>,
+        rng: Rng,
+    ) -> Result<VirtualDisks, String> {
+        let files = directory.join("device");
+        let places = Vec::from_iter((1..=count).map(|number| directory.join(number.to_string())));
+        let images = Vec::from_iter(places.iter().map(|place| place.with_extension("img")));
+        for dir in places.iter().chain([&files]) {
+            fs::create_dir_all(dir).map_err(|cause| format!("cannot make {}: {cause}", dir.display()))?;
+        }
+        images.iter().try_for_each(|image| file_system.format(image))?;
+
+        let mut disks = VirtualDisks { device: None, files, images, places, mounted: 0, file_system, flaw, rng };
+        disks.power_on()?;
+        Ok(disks)
     }
 
-    /// Moves each of these directories to a disk of its own, which is mounted in its place.
+    /// The mount point of a disk.
+    #[must_use]
+    pub fn place(&self, disk: usize) -> &Path {
+        &self.places[disk]
+    }
+
+    /// Durably moves each of these directories to one disk, which is then mounted in its place.
     ///
     /// # Errors
-    /// A system call fails, or a copy of the disks is not what a power cut leaves.
+    /// A system call fails.
     pub fn take_over(&mut self, directories: &[PathBuf]) -> Result<(), String> {
-        sparse(&self.image, DISK_BYTES * directories.len() as u64)?;
-        for (number, directory) in (0u64..).zip(directories) {
-            let failed = |cause: std::io::Error| format!("cannot move {}: {cause}", directory.display());
-            fs::rename(directory, directory.with_extension(MOVED)).map_err(failed)?;
-            fs::create_dir(directory).map_err(failed)?;
-            self.format(number)?;
-            self.mount(number, directory)?;
-            self.places.push(directory.clone());
-        }
-        self.prove()?;
-        for directory in directories {
-            let moved = directory.with_extension(MOVED);
-            run(Command::new("cp").args(["--archive", "--no-target-directory"]).args([&moved, directory]))?;
-            run(Command::new("sync").arg("--file-system").arg(directory))?;
-            fs::remove_dir_all(&moved).map_err(|cause| format!("cannot remove {}: {cause}", moved.display()))?;
+        for (place, directory) in self.places.iter_mut().zip(directories) {
+            run(Command::new("cp").args(["--archive", "--no-target-directory"]).args([directory, place]))?;
+            run(Command::new("sync").arg("--file-system").arg(&place))?;
+
+            let emptied = fs::remove_dir_all(directory).and_then(|()| fs::create_dir(directory));
+            emptied.map_err(|cause| format!("cannot empty {}: {cause}", directory.display()))?;
+            run(Command::new("mount").arg("--move").args([place, directory]))?;
+            place.clone_from(directory);
         }
         Ok(())
     }
 
-    /// Proves with two files on each disk that a copy holds synced bytes and lacks bytes that were
-    /// not synced.
-    fn prove(&mut self) -> Result<(), String> {
-        let failed = |cause: std::io::Error| format!("cannot write to a virtual disk: {cause}");
-        let bytes = [7_u8; 10_000];
-        for place in &self.places {
-            let mut file = File::create_new(place.join("synced")).map_err(failed)?;
-            file.write_all(&bytes).and_then(|()| file.sync_all()).map_err(failed)?;
-            fs::write(place.join("unsynced"), bytes).map_err(failed)?;
-        }
-        let copy = self.copy()?;
-        self.replace(copy)?;
-        for place in &self.places {
-            let [synced, unsynced] = ["synced", "unsynced"].map(|name| place.join(name));
-            let holds = |path: &Path| fs::read(path).is_ok_and(|found| found == bytes);
-            if !holds(&synced) || holds(&unsynced) {
-                return Err(format!("the copy of {} is not a possible state after a power cut", place.display()));
-            }
-            fs::remove_file(synced).map_err(failed)?;
-            if unsynced.exists() {
-                fs::remove_file(unsynced).map_err(failed)?;
-            }
+    /// As [`Device::cut_power`].
+    ///
+    /// # Errors
+    /// The power is off, or the device fails.
+    pub fn cut_power<T>(&mut self, moment: Moment, observe: impl FnOnce() -> T) -> Result<T, String> {
+        self.device.as_mut().ok_or("the disks have no power")?.cut_power(moment, observe)
+    }
+
+    /// Mounts what the power cut has left. No process may use the disks.
+    ///
+    /// # Errors
+    /// A system call fails, or a file system is too damaged to be mounted.
+    pub fn restart(&mut self) -> Result<(), String> {
+        self.power_off()?;
+        self.power_on()
+    }
+
+    fn power_on(&mut self) -> Result<(), String> {
+        let flushes = if self.flaw == Some(Flaw::IgnoresFlushes) { Flushes::Ignored } else { Flushes::Obeyed };
+        let options = if self.flaw == Some(Flaw::NoBarriers) { "loop,nobarrier" } else { "loop" };
+        let device = self.device.insert(Device::power_on(&self.images, &self.files, flushes, self.rng.draw())?);
+
+        for (disk, place) in self.places.iter().enumerate() {
+            let mut mount = Command::new("mount");
+            run(mount.args(["-t", self.file_system.name(), "-o", options]).arg(device.file(disk)).arg(place))?;
+            self.mounted += 1;
         }
         Ok(())
     }
 
-    /// Copies all disks at one moment, and returns the copy.
-    ///
-    /// # Errors
-    /// A system call fails.
-    pub fn copy(&mut self) -> Result<PathBuf, String> {
-        let copy = self.home.join(format!("{}.img", self.images));
-        self.images += 1;
-        let clone = || -> std::io::Result<()> {
-            Ok(rustix::fs::ioctl_ficlone(File::create_new(&copy)?, File::open(&self.image)?)?)
-        };
-        clone().map_err(|cause| format!("cannot clone {}: {cause}", self.image.display()))?;
-        Ok(copy)
-    }
-
-    /// Replaces the disks by a copy. No process may use them.
-    ///
-    /// # Errors
-    /// A system call fails.
-    pub fn replace(&mut self, copy: PathBuf) -> Result<(), String> {
-        self.places.iter().try_for_each(|place| unmount(place))?;
-        remove(&std::mem::replace(&mut self.image, copy))?;
-        (0u64..).zip(&self.places).try_for_each(|(number, place)| self.mount(number, place))
-    }
-
-    /// Keeps the image when this is dropped.
-    pub fn keep(&mut self) {
-        self.kept = true;
-    }
-
-    /// Copies an empty file system into one disk's range of the image.
-    fn format(&self, number: u64) -> Result<(), String> {
-        let empty = self.home.join("empty.img");
-        sparse(&empty, DISK_BYTES)?;
-        run(Command::new(format!("mkfs.{}", self.file_system.name())).arg("-q").arg(&empty))?;
-        let copy = || -> std::io::Result<u64> {
-            let mut image = File::options().write(true).open(&self.image)?;
-            image.seek(SeekFrom::Start(number * DISK_BYTES))?;
-            // On btrfs this copies no bytes: the files share them.
-            std::io::copy(&mut File::open(&empty)?, &mut image)
-        };
-        copy().map_err(|cause| format!("cannot write {}: {cause}", self.image.display()))?;
-        remove(&empty)
-    }
-
-    fn mount(&self, number: u64, place: &Path) -> Result<(), String> {
-        let range = format!("loop,offset={},sizelimit={DISK_BYTES}", number * DISK_BYTES);
-        run(Command::new("mount").args(["-t", self.file_system.name(), "-o", &range]).arg(&self.image).arg(place))
+    fn power_off(&mut self) -> Result<(), String> {
+        while self.mounted > 0 {
+            self.mounted -= 1;
+            run(Command::new("umount").arg(&self.places[self.mounted]))?;
+        }
+        self.device = None;
+        Ok(())
     }
 }
 
 impl Drop for VirtualDisks {
     fn drop(&mut self) {
-        // After an error the disk stays mounted until the mount namespace ends.
-        for place in self.places.iter().chain([&self.home]) {
-            if let Err(cause) = unmount(place) {
-                eprintln!("{cause}");
-            }
-        }
-        if !self.kept {
-            remove(&self.store).unwrap_or_else(|cause| eprintln!("{cause}"));
+        // After an error a disk stays mounted until the mount namespace ends.
+        if let Err(cause) = self.power_off() {
+            eprintln!("{cause}");
         }
     }
-}
-
-fn unmount(place: &Path) -> Result<(), String> {
-    run(Command::new("umount").arg(place))
-}
-
-fn remove(file: &Path) -> Result<(), String> {
-    fs::remove_file(file).map_err(|cause| format!("cannot remove {}: {cause}", file.display()))
-}
-
-/// Creates a sparse file, or changes its length.
-fn sparse(path: &Path, bytes: u64) -> Result<(), String> {
-    let file = File::options().create(true).write(true).truncate(false).open(path);
-    file.and_then(|file| file.set_len(bytes)).map_err(|cause| format!("cannot write {}: {cause}", path.display()))
 }

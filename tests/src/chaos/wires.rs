@@ -353,7 +353,7 @@ pub fn probe() -> Result<(), String> {
 
 /// The path of this program. The link in `/proc` stays valid when a newer build replaces the file
 /// during the run.
-fn program() -> PathBuf {
+pub(super) fn program() -> PathBuf {
     let link = PathBuf::from(format!("/proc/{}/exe", std::process::id()));
     if link.exists() { link } else { std::env::current_exe().unwrap_or(link) }
 }

@@ -23,6 +23,7 @@ use serde::Serialize;
 
 use self::clients::{Clients, Connection, KEYS};
 use self::history::{Call, CallResult};
+use super::device::Moment;
 use super::events::Events;
 use super::nodes::{self, Nodes, name};
 use super::storm::Stop;
@@ -138,9 +139,6 @@ impl Run<'_> {
         loop {
             let mut cluster = self.create(dir).map_err(Stop::Unable)?;
             let ended = self.rounds(&mut cluster);
-            if let (Err(Stop::Violation(_)), Some(disks)) = (&ended, &mut cluster.disks) {
-                disks.keep();
-            }
             self.report.restored_states += cluster.nodes.count_logged("from another node's snapshot");
             drop(cluster);
 
@@ -164,18 +162,18 @@ impl Run<'_> {
         nodes.subcommand = "kv";
         (0..ROUNDS).try_for_each(|_| nodes.add_spare())?;
 
-        let disks = match self.open_disks(dir) {
+        let disks = match self.make_disks(dir) {
             Ok(mut disks) => disks.take_over(&nodes.data_dirs()).map(|()| Some(disks))?,
             Err(why) => skip("power cuts", &why).map(|()| None)?,
         };
         Ok(Cluster { nodes, disks, members: Vec::from_iter(1..=VOTERS) })
     }
 
-    fn open_disks(&self, dir: &Path) -> Result<VirtualDisks, String> {
+    fn make_disks(&mut self, dir: &Path) -> Result<VirtualDisks, String> {
         if !self.has_namespaces {
             return Err("this run has no namespaces".to_owned());
         }
-        VirtualDisks::open(dir, FileSystem::Ext4)
+        VirtualDisks::create(&dir.join("disks"), (VOTERS + ROUNDS) as usize, FileSystem::Ext4, None, self.rng.fork())
     }
 
     fn rounds(&mut self, cluster: &mut Cluster) -> Result<(), Stop> {
@@ -267,11 +265,13 @@ impl Run<'_> {
 
     /// Without virtual disks, only kills all nodes.
     fn cut_power(&mut self, cluster: &mut Cluster) -> Result<(), Stop> {
-        let copy = cluster.disks.as_mut().map(VirtualDisks::copy).transpose().map_err(broken)?;
+        if let Some(disks) = &mut cluster.disks {
+            disks.cut_power(Moment::Now, || ()).map_err(broken)?;
+        }
         cluster.nodes.up().into_iter().try_for_each(|node| cluster.nodes.kill(node)).map_err(broken)?;
 
-        if let Some((disks, copy)) = cluster.disks.as_mut().zip(copy) {
-            disks.replace(copy).map_err(broken)?;
+        if let Some(disks) = &mut cluster.disks {
+            disks.restart().map_err(broken)?;
             self.events.tell("power cut");
             self.report.power_cuts += 1;
         }
