@@ -259,7 +259,7 @@ VALUES = {
     "ID": IDS,
     "PORT": ["0", "65535"],
     "FENCE": ["0", str(2**63 - 1), str(LARGEST)],
-    ".*(NAME|HOST|KEY|ROOT).*|D|DIR|FILE|FORMAT|TEXT|TYPE|STREAM|POINTER|PREFIX|ROLE|CLIENTS": [],
+    ".*(NAME|HOST|KEY|ROOT).*|D|DIR|FILE|FORMAT|TEXT|TYPE|STREAM|POINTER|PREFIX|ROLE|CLIENTS|METHOD": [],
     ".*": COUNTS,
 }
 TARGETS = ["", "--stream s", "--topic t"]

@@ -38,6 +38,8 @@ mod bare_cluster;
 #[cfg(feature = "all-tests")]
 mod bench;
 #[cfg(feature = "all-tests")]
+mod bench_cut;
+#[cfg(feature = "all-tests")]
 mod bucket;
 #[cfg(feature = "all-tests")]
 mod cli;
@@ -91,6 +93,8 @@ mod lock;
 mod minio;
 #[cfg(feature = "all-tests")]
 mod names;
+#[cfg(all(feature = "all-tests", target_os = "linux"))]
+mod open_flags;
 #[cfg(feature = "all-tests")]
 mod outside;
 #[cfg(feature = "all-tests")]
