@@ -132,7 +132,7 @@ groups:
             A write of {{ $labels.instance }} has waited up to {{ $value | humanizeDuration }} for the disk. After 30 seconds the node ends.
             Check the disk (dmesg, iostat), and measure it with `graven bench fsync --dir DIR`: "Hanging disk" in docs/operate/operations.md.
 
-      # A third of the default of raft.election_ms. Fewer than ten syncs say little about the slowest of a hundred.
+      # The limit of `graven doctor` and `graven bench fsync`. Fewer than ten syncs say little about the slowest of a hundred.
       - alert: GravenSlowSyncs
         expr: |
           histogram_quantile(0.99, rate(graven_disk_wal_fsync_duration_seconds_bucket[5m])) >= 0.05
@@ -143,7 +143,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is slow"
           description: >-
-            1 of 100 syncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer. Syncs longer than raft.election_ms cause elections.
+            1 of 100 syncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer. Each append waits for a sync.
             See what else uses the disk, and measure it with `graven bench fsync --dir DIR`: "Hanging disk" in docs/operate/operations.md.
 
       # The last quarter of a lifetime, at most 30 days. The part after `or` is for nodes before 0.1.5.

@@ -53,6 +53,9 @@ fn check_report(report: &Value) {
     for row in wal {
         check_row(row);
         check_row(&row["raw_same_method"]);
+        let calls =
+            if row["method"] == "direct+dsync" { "direct+fdatasync" } else { row["method"].as_str().expect("a name") };
+        assert_eq!(row["calls"], calls);
         assert!(raw.contains(&row["raw_same_method"]), "{row}");
         for key in ["method", "prepared", "batch_bytes"] {
             assert_eq!(row[key], row["raw_same_method"][key]);
@@ -125,6 +128,7 @@ fn fsync_says_plainly_that_memory_is_no_disk() {
     let warnings = report["warnings"].to_string();
     assert!(warnings.contains("tmpfs"), "{warnings}");
     assert_eq!(report["verdict"]["durability"], "implausible");
+    assert_eq!(report["verdict"]["durability_basis"], "memory");
     assert_eq!(report["verdict"]["suitability"], "unsuitable");
 }
 
@@ -161,12 +165,36 @@ fn fsync_measures_several_writers_at_once() {
     let report: Value = serde_json::from_slice(&report.stdout).expect("JSON");
     check_report(&report);
     assert_eq!(rows(&report, "raw", "pwrite+fdatasync", "zero-fill").len(), 4, "{report}");
+    positive(&report["verdict"], ["synced_appends_per_second", "bulk_mb_per_second", "p99_us", "max_us"]);
     assert!(is_empty(temp.path()), "nothing stays behind");
 }
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use std::process::Command;
+
+    use graven_test_support::isolated;
+
     use super::*;
+    use crate::common::finish;
+
+    /// The first sync of a directory is a part of preparing the first file, and no row measures it.
+    #[test]
+    fn fsync_counts_a_stall_that_it_meets_outside_its_measurements() {
+        let temp = tempdir().expect("a directory");
+        if !Command::new("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
+            return skipped("strace is missing, or may not trace");
+        }
+        let mut command = isolated("strace");
+        command.args(["-f", "--seccomp-bpf", "-o", "/dev/null", "-e", "trace=fsync"]);
+        command.args(["-e", "inject=fsync:delay_exit=2100000:when=1", env!("CARGO_BIN_EXE_graven")]);
+
+        let done = finish(command.args(fsync(temp.path(), &["--json", "--writers", "1"])), b"").expect(0);
+
+        let report: Value = serde_json::from_slice(&done.stdout).expect("JSON");
+        assert!(positive(&report["verdict"], ["max_us"])[0] >= 2_100_000.0, "{report}");
+        assert_eq!(report["verdict"]["suitability"], "unsuitable");
+    }
 
     #[test]
     fn fsync_full_measures_every_combination() {

@@ -1,19 +1,23 @@
 //! The file system, device, mount options and write cache of a directory.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The file system and device that hold a directory.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) filesystem: String,
     pub(super) device: String,
     pub(super) mount_options: String,
     pub(super) write_cache: String,
+    /// The directory of the block device in sysfs, if the file system has one.
+    pub(super) block_device: Option<PathBuf>,
 }
 
 const UNKNOWN: &str = "unknown";
+/// Has a link `MAJOR:MINOR` for each block device.
+const SYSFS_BLOCK: &str = "/sys/dev/block";
 
 impl Place {
     /// Looks up the mount of `dir` in `/proc`. `dir` must exist. Fields that cannot be determined
@@ -22,14 +26,23 @@ impl Place {
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
         let Some(mount) = Mount::of(&dir) else {
             let [filesystem, device, mount_options, write_cache] = [UNKNOWN; 4].map(str::to_owned);
-            return Place { filesystem, device, mount_options, write_cache };
+            return Place { filesystem, device, mount_options, write_cache, block_device: None };
         };
+
+        let block_device = mount.block_device();
+        let write_cache = block_device.as_deref().and_then(|device| queue_setting(device, "write_cache"));
         Place {
             filesystem: mount.filesystem,
             device: mount.device,
             mount_options: mount.options,
-            write_cache: queue_setting(&mount.number, "write_cache").unwrap_or_else(|| UNKNOWN.to_owned()),
+            write_cache: write_cache.unwrap_or_else(|| UNKNOWN.to_owned()),
+            block_device,
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn mounted(filesystem: &str, options: &str) -> Place {
+        Place { filesystem: filesystem.to_owned(), mount_options: options.to_owned(), ..Place::default() }
     }
 
     pub(super) fn is_memory(&self) -> bool {
@@ -106,6 +119,14 @@ impl Mount {
         let mounts = fs::read("/proc/self/mountinfo").ok()?;
         mount_of(&String::from_utf8_lossy(&mounts), path)
     }
+
+    /// btrfs has a device number of its own, so the device that was mounted is tried too.
+    fn block_device(&self) -> Option<PathBuf> {
+        let source = fs::metadata(&self.device).ok().filter(|source| source.file_type().is_block_device());
+        let mut candidates =
+            [Path::new(SYSFS_BLOCK).join(&self.number)].into_iter().chain(source.map(|source| in_sysfs(source.rdev())));
+        candidates.find(|device| device.exists())
+    }
 }
 
 /// Finds the mount that holds `dir`: the one with the longest mount point that is a prefix of
@@ -163,10 +184,15 @@ fn unescape(text: &str) -> String {
     plain
 }
 
-/// Reads `queue/SETTING` in sysfs for the block device `number` (`MAJOR:MINOR`). For a partition,
-/// the setting of the whole disk is read.
-fn queue_setting(number: &str, setting: &str) -> Option<String> {
-    let device = fs::canonicalize(Path::new("/sys/dev/block").join(number)).ok()?;
+fn in_sysfs(device_number: u64) -> PathBuf {
+    let number = device_number as rustix::fs::Dev;
+    Path::new(SYSFS_BLOCK).join(format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number)))
+}
+
+/// Reads `queue/SETTING` of a block device in sysfs. For a partition, the setting of the whole disk
+/// is read.
+fn queue_setting(device: &Path, setting: &str) -> Option<String> {
+    let device = device.canonicalize().ok()?;
     [device.as_path(), device.parent()?]
         .iter()
         .find_map(|at| fs::read_to_string(at.join("queue").join(setting)).ok())
@@ -184,8 +210,7 @@ pub(super) fn direct_unit(file: &fs::File) -> usize {
         }
     }
     let number = file.metadata().map(|found| found.dev()).unwrap_or(0);
-    let number = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
-    queue_setting(&number, "logical_block_size").and_then(|text| text.parse().ok()).unwrap_or(DIRECT_UNIT)
+    queue_setting(&in_sysfs(number), "logical_block_size").and_then(|text| text.parse().ok()).unwrap_or(DIRECT_UNIT)
 }
 
 /// The `O_DIRECT` alignment to assume if the system reports none. No common device needs more.
@@ -221,12 +246,7 @@ mod tests {
 
     #[test]
     fn memory_is_said_plainly() {
-        let place = |filesystem: &str| Place {
-            filesystem: filesystem.to_owned(),
-            device: String::new(),
-            mount_options: String::new(),
-            write_cache: String::new(),
-        };
+        let place = |filesystem| Place::mounted(filesystem, "rw");
         assert!(place("tmpfs").warnings()[0].contains("tmpfs"));
         assert!(place("overlay").warnings()[0].contains("overlay"));
         assert!(place("ext4").warnings().is_empty());

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use super::LARGEST_BATCH;
+use super::all_syncs::AllSyncs;
 use super::measure::{Figures, Work};
 use super::series::Series;
 
@@ -16,7 +18,9 @@ const STANDARD_ERRORS: f64 = 2.5;
 /// Fewer syncs say nothing about their variation.
 const MIN_SYNCS: u64 = 3;
 /// The rate has fallen if it ends below this fraction of an earlier rate.
-pub(super) const FALLEN: f64 = 0.75;
+const FALLEN: f64 = 0.75;
+/// The same for the rates of the run's first moments, which are less precise.
+const FALLEN_FROM_START: f64 = 0.5;
 
 /// The syncs of group commit with one number of writers.
 #[derive(Debug, Clone, Copy)]
@@ -27,12 +31,12 @@ pub(super) struct GroupSyncs {
 
 #[derive(Debug, Clone)]
 pub(super) struct Assessment {
-    /// The number of all timed syncs.
+    /// The number of all syncs.
     pub(super) syncs: u64,
-    /// The time of all timed syncs.
+    /// The time of the measured syncs.
     pub(super) time: Duration,
     pub(super) longest_sync: Duration,
-    /// The most by which any sync exceeded the median of its row.
+    /// The longest [`wait`] of any row.
     longest_wait: Duration,
     pub(super) fall: Option<Fall>,
     /// Whether a rate in the tables may be off by more than a fifth.
@@ -50,18 +54,24 @@ pub(super) struct Fall {
 }
 
 impl Assessment {
-    /// Judges the results of a run, in which `group_commit` came before `series`.
-    pub(super) fn of(group_commit: &[GroupSyncs], series: &[&Series]) -> Assessment {
+    /// Judges the results of a run, in which `group_commit` came before `series`. `first_bulk_rate`
+    /// is the syncs per second of the largest batch, before anything else was written.
+    pub(super) fn of(first_bulk_rate: f64, group_commit: &[GroupSyncs], series: &[&Series]) -> Assessment {
         let all = || series.iter().flat_map(|series| series.turns.iter().chain(&series.alone));
         let longest_of_groups = group_commit.iter().map(|row| row.longest_sync).max().unwrap_or_default();
         let usual_sync = all().map(|figures| figures.latencies.quantile(0.5)).min().unwrap_or_default();
-        let group_wait = longest_of_groups.saturating_sub(usual_sync);
+        let group_wait = wait(longest_of_groups, usual_sync);
         let total: Work = all().map(Figures::total).chain(group_commit.iter().map(|row| row.work)).sum();
-        let longest_wait = all().map(|figures| figures.latencies.longest_wait()).fold(group_wait, Duration::max);
+        let longest_wait = all().map(longest_wait_of).fold(group_wait, Duration::max);
 
         // The series of the default log, from single appends to bulk.
         let of_default: Vec<_> = series.iter().filter_map(|series| Some((*series, series.alone.as_ref()?))).collect();
-        let fall = find_fall(group_commit, &of_default);
+        let fall = find_fall(group_commit, &of_default).or_else(|| {
+            let first_single_rate = group_commit.first().map_or(0.0, |row| row.work.per_second());
+            let (_, single) = of_default.first()?;
+            let (_, bulk) = of_default.last()?;
+            fall_of_singles(first_single_rate, single).or_else(|| fall_of_bulk(first_bulk_rate, bulk))
+        });
         let is_sound = |alone: &Figures| is_steady(alone) && outlasts(alone.total(), longest_wait);
         let mut of_verdict = of_default.first().into_iter().chain(of_default.last());
         let is_verdict_sound = fall.is_none() && of_verdict.all(|(_, alone)| is_sound(alone));
@@ -70,8 +80,8 @@ impl Assessment {
             .all(|figures| is_precise(figures) && outlasts(figures.total(), longest_wait));
         // The default log must have had the same rate in its turns as it had alone.
         let are_turns_confirmed = of_default.iter().all(|(series, alone)| {
-            let in_turns = series.default_log.map_or(0.0, |at| series.turns[at].syncs_per_second());
-            is_sound(alone) && agree(in_turns, alone.syncs_per_second())
+            let in_turns = series.default_log.map_or(0.0, |at| series.turns[at].plain_total().per_second());
+            is_sound(alone) && agree(in_turns, alone.plain_total().per_second())
         });
         // Group commit cannot sync more often than one writer of single appends, except on credit.
         let max_rate = of_default.first().map_or(f64::MAX, |(_, single)| single.syncs_per_second() * (1.0 + TOLERANCE));
@@ -92,6 +102,40 @@ impl Assessment {
         }
     }
 
+    /// Judges a run with `--writers`. `rows` has the results of each batch size, and `repeated`
+    /// those of the smallest one at the end. All rates are those of one writer.
+    pub(super) fn of_writers(
+        first_bulk_rate: f64,
+        rows: &[&Figures],
+        repeated: &Figures,
+        are_steady: bool,
+    ) -> Assessment {
+        let all = || rows.iter().copied().chain([repeated]);
+        let total: Work = all().map(Figures::total).sum();
+
+        let fall = rows.first().zip(rows.last()).and_then(|(single, bulk)| {
+            let from = single.syncs_per_second();
+            let to = fallen_rate(repeated, from, repeated.latencies.longest_wait());
+            let of_singles = to.map(|to| Fall { from, to, unit: "syncs a second" });
+            of_singles.or_else(|| fall_of_bulk(first_bulk_rate, bulk))
+        });
+
+        Assessment {
+            syncs: total.syncs,
+            time: total.time,
+            longest_sync: all().map(|figures| figures.sync_times.quantile(1.0)).max().unwrap_or_default(),
+            longest_wait: all().map(longest_wait_of).max().unwrap_or_default(),
+            fall,
+            is_too_short_for_tables: !are_steady,
+            is_too_short_for_verdict: !are_steady,
+        }
+    }
+
+    /// Adds the syncs that no measurement has timed.
+    pub(super) fn with_all(self, all: AllSyncs) -> Assessment {
+        Assessment { syncs: all.count, longest_sync: self.longest_sync.max(all.longest), ..self }
+    }
+
     /// The figures to report for `target`, normally those of its turns. If a single stall could
     /// distort them, the default log's figures come from its uninterrupted run instead.
     pub(super) fn reported<'a>(&self, series: &'a Series, target: usize) -> &'a Figures {
@@ -105,12 +149,22 @@ impl Assessment {
 
 /// Whether a measurement without pauses has a precise rate, which is the same in both its halves.
 pub(super) fn is_steady(figures: &Figures) -> bool {
-    let [first, second] = figures.halves();
+    let [first, second] = figures.plain_halves();
     is_precise(figures) && agree(first.per_second(), second.per_second())
 }
 
 fn is_precise(figures: &Figures) -> bool {
     figures.total().syncs >= MIN_SYNCS && STANDARD_ERRORS * figures.relative_standard_error() <= TOLERANCE
+}
+
+/// The part of a sync that a steady disk does not explain. A sync that commits the file system's
+/// journal takes two flushes.
+fn wait(sync: Duration, usual_sync: Duration) -> Duration {
+    sync.saturating_sub(2 * usual_sync)
+}
+
+fn longest_wait_of(figures: &Figures) -> Duration {
+    wait(figures.sync_times.quantile(1.0), figures.sync_times.quantile(0.5))
 }
 
 /// Whether one `wait` more or less would change the rate of `work` only slightly.
@@ -146,6 +200,22 @@ fn find_fall(group_commit: &[GroupSyncs], of_default: &[(&Series, &Figures)]) ->
     let is_repeated = largest.turns.iter().any(|figures| figures.latencies.longest_wait() > wait / 2);
     let rate = fallen_rate(bulk, early_mb / batch_mb, if is_repeated { Duration::ZERO } else { wait })?;
     Some(Fall { from: early_mb, to: rate * batch_mb, unit: "MB/s" })
+}
+
+/// Compares the last single appends with their rate in the run's first moments.
+fn fall_of_singles(first_rate: f64, last: &Figures) -> Option<Fall> {
+    fallen_from_start(first_rate, last).map(|to| Fall { from: first_rate, to, unit: "syncs a second" })
+}
+
+/// Compares the last bulk writes with their rate in the run's first moments. A credit of bytes may
+/// end before any turn, while the files are prepared.
+fn fall_of_bulk(first_rate: f64, last: &Figures) -> Option<Fall> {
+    let batch_mb = LARGEST_BATCH as f64 / 1e6;
+    fallen_from_start(first_rate, last).map(|to| Fall { from: first_rate * batch_mb, to: to * batch_mb, unit: "MB/s" })
+}
+
+fn fallen_from_start(first_rate: f64, last: &Figures) -> Option<f64> {
+    fallen_rate(last, first_rate * FALLEN_FROM_START / FALLEN, last.latencies.longest_wait())
 }
 
 /// The rate of `figures` or of their second half, if it is clearly below `early_rate`. A single

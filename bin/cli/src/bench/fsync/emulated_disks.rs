@@ -10,11 +10,13 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::Value;
 
+use super::all_syncs::AllSyncs;
 use super::assessment::{Assessment, GroupSyncs};
 use super::measure::{Figures, Stop, Target};
+use super::probe::PROBE;
 use super::series::{Budget, Group, Series, TimeLimit};
 use super::suitability::Suitability;
-use super::{BATCHES, QUICK, QUICK_GROUP_COMMIT, SEGMENT_BYTES};
+use super::{BATCHES, LARGEST_BATCH, QUICK, QUICK_GROUP_COMMIT, SEGMENT_BYTES};
 use crate::error::CliResult;
 
 /// A disk and its clock. All times are in seconds.
@@ -157,6 +159,10 @@ struct File<'a> {
     epoch: Instant,
     batch_bytes: usize,
     rng: StdRng,
+    /// If set, one write in this many rotates a log, which takes two more syncs.
+    rotates_every: Option<u64>,
+    writes: u64,
+    longest_sync: Option<Duration>,
 }
 
 impl Target for File<'_> {
@@ -170,8 +176,23 @@ impl Target for File<'_> {
     }
 
     fn write_synced(&mut self) -> CliResult {
+        let began = self.now();
         self.disk.borrow_mut().write_synced(self.batch_bytes, &mut self.rng);
+        self.writes += 1;
+        self.longest_sync = None;
+
+        if self.batch_bytes == LARGEST_BATCH
+            && self.rotates_every.is_some_and(|every| self.writes.is_multiple_of(every))
+        {
+            self.longest_sync = Some(self.now() - began);
+            let mut disk = self.disk.borrow_mut();
+            disk.now += 2.0 * disk.sync_time;
+        }
         Ok(())
+    }
+
+    fn longest_sync(&self) -> Option<Duration> {
+        self.longest_sync
     }
 
     fn rest(&mut self) -> CliResult {
@@ -212,14 +233,34 @@ struct Run {
 }
 
 impl Run {
-    /// Measures as a default run does: group commit, then three raw files and three logs.
+    /// Measures as a default run does: a probe, group commit, then three raw files and three logs.
     fn on(disk: Disk, rng: &mut StdRng) -> Run {
+        Run::with_rotations(disk, None, rng)
+    }
+
+    fn with_rotations(disk: Disk, rotates_every: Option<u64>, rng: &mut StdRng) -> Run {
         let disk = RefCell::new(disk);
         let epoch = Instant::now();
         let stop = Stop::default();
         let limit = |quick| TimeLimit { each: Duration::from_secs(2), deadline: Some(epoch + quick) };
-        let file = |()| File { disk: &disk, epoch, batch_bytes: BATCHES[0], rng: StdRng::from_rng(rng) };
+        let file = |()| File {
+            disk: &disk,
+            epoch,
+            batch_bytes: BATCHES[0],
+            rng: StdRng::from_rng(rng),
+            rotates_every: None,
+            writes: 0,
+            longest_sync: None,
+        };
         let [mut journal, mut files @ ..] = [(); 7].map(file);
+        for log in files.iter_mut().skip(1).step_by(2) {
+            log.rotates_every = rotates_every;
+        }
+
+        let mut start = Figures::new().expect("bounds");
+        journal.begin(LARGEST_BATCH).expect("emulated");
+        start.slice(&mut journal, PROBE, SEGMENT_BYTES / LARGEST_BATCH as u64, &stop).expect("measured");
+        journal.begin(BATCHES[0]).expect("emulated");
 
         // The disk sees group commit as one writer.
         let mut budget = Budget { limit: limit(QUICK_GROUP_COMMIT), shares_left: 7 };
@@ -235,7 +276,9 @@ impl Run {
         let group = Group { targets, default_log: Some(1), max_turn_bytes: SEGMENT_BYTES / 2 };
         let series = group.measure(limit(QUICK), &stop, rng, |_| {}).expect("measured");
 
-        let assessment = Assessment::of(&group_commit, &Vec::from_iter(&series));
+        let assessment = Assessment::of(start.syncs_per_second(), &group_commit, &Vec::from_iter(&series));
+        let all = AllSyncs { count: assessment.syncs + start.total().syncs, longest: start.latencies.quantile(1.0) };
+        let assessment = assessment.with_all(all);
         let verdict = Suitability::of(&series, assessment.clone()).expect("a verdict").json();
         Run { disk: disk.into_inner(), group_commit, series, assessment, verdict }
     }
@@ -282,6 +325,14 @@ fn an_evenly_slow_disk_is_measured_truly() {
         run.check();
         assert!(!run.assessment.is_too_short_for_tables, "{:?}", run.disk);
         assert!(run.assessment.fall.is_none(), "{:?}", run.disk);
+    });
+}
+
+#[test]
+fn the_rotations_of_small_segments_do_not_make_an_even_disk_uneven() {
+    with_seeds(|rng| {
+        let run = Run::with_rotations(Disk::even(0.02..0.05, rng), Some(4), rng);
+        assert!(!run.assessment.is_too_short_for_tables, "{:?}", run.disk);
     });
 }
 
@@ -338,5 +389,17 @@ fn the_end_of_a_credit_is_reported_as_a_fall() {
         if matches!(unit, Unit::Syncs) || is_plain {
             assert_eq!(run.verdict["rate_fell"], true, "{:?}", run.disk);
         }
+    });
+}
+
+#[test]
+fn a_credit_that_ends_before_the_turns_is_reported_as_a_fall() {
+    with_seeds(|rng| {
+        let mut disk = Disk::limited(Unit::Bytes, rng);
+        let limit = disk.limit.as_mut().expect("a limit");
+        limit.credit = SEGMENT_BYTES as f64;
+        limit.period = 0.01;
+
+        assert_eq!(Run::on(disk, rng).verdict["rate_fell"], true);
     });
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use graven_wal::{Journal, JournalError, Options};
 use serde_json::{Value, json};
 
+use super::all_syncs;
 use super::assessment::GroupSyncs;
 use super::measure::{Stop, Work};
 use super::series::{Budget, TimeLimit};
@@ -24,6 +25,7 @@ pub(super) struct GroupCommit {
     writers: u32,
     work: Work,
     latencies: Latencies,
+    longest_sync: Duration,
 }
 
 /// Measures each number of [`WRITERS`] in a new journal in `dir`.
@@ -52,6 +54,7 @@ impl Load<'_> {
     fn run(&self, writers: u32, time: Duration) -> CliResult<GroupCommit> {
         let mut of_each = (0..writers).map(|_| Latencies::new()).collect::<CliResult<Vec<_>>>()?;
         let syncs_before = self.journal.stats().syncs;
+        all_syncs::take_recent_longest();
         let began = OnceLock::new();
 
         std::thread::scope(|scope| {
@@ -69,8 +72,9 @@ impl Load<'_> {
         })?;
         let time = began.wait().elapsed();
         let syncs = self.journal.stats().syncs - syncs_before;
+        let longest_sync = all_syncs::take_recent_longest();
 
-        Ok(GroupCommit { writers, work: Work { syncs, time }, latencies: Latencies::sum(&of_each)? })
+        Ok(GroupCommit { writers, work: Work { syncs, time }, latencies: Latencies::sum(&of_each)?, longest_sync })
     }
 
     /// Appends until `end`, and at least once.
@@ -101,13 +105,7 @@ impl GroupCommit {
     }
 
     pub(super) fn syncs(&self) -> GroupSyncs {
-        let longest_append = self.latencies.quantile(1.0);
-        // With several writers, an append may wait for the running sync and then for its own.
-        let longest_sync = match self.writers {
-            1 => longest_append,
-            _ => self.latencies.longest_wait().max(longest_append / 2),
-        };
-        GroupSyncs { work: self.work, longest_sync }
+        GroupSyncs { work: self.work, longest_sync: self.longest_sync }
     }
 
     pub(super) fn json(&self) -> Value {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use graven_frame::{Body, GROUP_HEADER_BYTES, GroupBuilder, GroupHeaderSpec, RECORD_HEADER_BYTES};
 use graven_wal::{CreateError, Options, PrepareState, RealDisk, SyncMethod, Wal};
 
+use super::PREPARATION_SYNC_BYTES;
 use super::measure::{Stop, Target};
 use super::raw::Method;
 use crate::bench::log::{append_failure, create_log, log_failure, records_after};
@@ -32,13 +33,14 @@ thread_local! {
 struct Syncs {
     /// When the write began, or its last sync ended.
     since: Instant,
-    longest: Option<Duration>,
+    longest: Duration,
+    count: u32,
 }
 
 fn on_sync() {
-    if let Some(Syncs { since, longest }) = SYNCS.get() {
+    if let Some(Syncs { since, longest, count }) = SYNCS.get() {
         let now = Instant::now();
-        SYNCS.set(Some(Syncs { since: now, longest: longest.max(Some(now - since)) }));
+        SYNCS.set(Some(Syncs { since: now, longest: longest.max(now - since), count: count + 1 }));
     }
 }
 
@@ -52,9 +54,6 @@ pub(super) fn sync_method(method: Method) -> Option<SyncMethod> {
         Method::Msync => None,
     }
 }
-
-/// Bytes that are zeroed in one step. The measurement can be stopped between steps.
-const STEP_BYTES: u64 = 4 << 20;
 
 impl LogTarget {
     /// Creates a log in an empty directory, and fills its first segment. Returns `None` if the sync
@@ -71,13 +70,16 @@ impl LogTarget {
         let stop = stop.clone();
         let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, segment_bytes, unreleased_bytes: 0, stop };
 
-        // A log's first segment is not zero-filled like later segments. Fill it now, with a single
-        // sync, so that the measurement starts in a zero-filled segment.
+        // A log's first segment is not zero-filled like later segments. Fill it now, so that the
+        // measurement starts in a zero-filled segment.
         log.begin(super::LARGEST_BATCH)?;
         log.rest()?;
         while log.wal.stats().rotations == 0 {
             log.stop.check()?;
             log.append()?;
+            if log.wal.last_index().is_multiple_of(PREPARATION_SYNC_BYTES / super::LARGEST_BATCH as u64) {
+                log.wal.sync().map_err(append_failure)?;
+            }
         }
         log.wal.sync().map_err(append_failure)?;
         log.rest()?;
@@ -115,7 +117,7 @@ impl Target for LogTarget {
     }
 
     fn write_synced(&mut self) -> CliResult {
-        SYNCS.set(Some(Syncs { since: Instant::now(), longest: None }));
+        SYNCS.set(Some(Syncs { since: Instant::now(), longest: Duration::ZERO, count: 0 }));
 
         // A log that gets no rest recycles its segments between two writes, as a busy node does.
         if self.unreleased_bytes >= self.segment_bytes {
@@ -126,13 +128,13 @@ impl Target for LogTarget {
     }
 
     fn longest_sync(&self) -> Option<Duration> {
-        SYNCS.get()?.longest
+        SYNCS.get().filter(|syncs| syncs.count > 1).map(|syncs| syncs.longest)
     }
 
     /// Deletes or recycles old segments and zero-fills the spare segments, as an idle node does.
     fn rest(&mut self) -> CliResult {
         self.release()?;
-        while self.wal.prepare(STEP_BYTES).map_err(append_failure)? == PrepareState::More {
+        while self.wal.prepare(PREPARATION_SYNC_BYTES).map_err(append_failure)? == PrepareState::More {
             self.stop.check()?;
         }
         Ok(())

@@ -85,7 +85,10 @@ pub(super) struct Figures {
     /// The longest sync of each write. A write that begins a segment takes several.
     pub(super) sync_times: Latencies,
     slices: Vec<Work>,
-    /// The sum of the squares of all latencies in seconds.
+    /// The plain writes of each slice, which took one sync. Only their variation is the disk's: the
+    /// others are slower because the log rotates or releases a segment.
+    plain_slices: Vec<Work>,
+    /// The sum of the squares of the plain writes' latencies in seconds.
     sum_of_squares: f64,
 }
 
@@ -95,19 +98,29 @@ impl Figures {
             latencies: Latencies::new()?,
             sync_times: Latencies::new()?,
             slices: Vec::new(),
+            plain_slices: Vec::new(),
             sum_of_squares: 0.0,
         })
     }
 
-    pub(super) fn add(&mut self, other: &Figures) {
-        self.latencies.add(&other.latencies);
-        self.sync_times.add(&other.sync_times);
-        self.slices.extend(&other.slices);
-        self.sum_of_squares += other.sum_of_squares;
+    pub(super) fn sum(parts: &[Figures]) -> CliResult<Figures> {
+        let mut sum = Figures::new()?;
+        for part in parts {
+            sum.latencies.add(&part.latencies);
+            sum.sync_times.add(&part.sync_times);
+            sum.slices.extend(&part.slices);
+            sum.plain_slices.extend(&part.plain_slices);
+            sum.sum_of_squares += part.sum_of_squares;
+        }
+        Ok(sum)
     }
 
     pub(super) fn total(&self) -> Work {
         self.slices.iter().copied().sum()
+    }
+
+    pub(super) fn plain_total(&self) -> Work {
+        self.plain_slices.iter().copied().sum()
     }
 
     /// All syncs divided by all their time, including every wait.
@@ -126,16 +139,19 @@ impl Figures {
         Quartiles::of(self.slice_rates()).spread()
     }
 
-    /// The standard error of the mean latency, and so of the rate, as a fraction of that mean.
+    /// The standard error of the plain writes' mean latency, as a fraction of that mean.
     pub(super) fn relative_standard_error(&self) -> f64 {
-        let Work { syncs, time } = self.total();
+        let Work { syncs, time } = self.plain_total();
         (self.sum_of_squares / time.as_secs_f64().powi(2) - 1.0 / syncs as f64).max(0.0).sqrt()
     }
 
     /// The work of the earlier and of the later half of the slices.
     pub(super) fn halves(&self) -> [Work; 2] {
-        let (first, second) = self.slices.split_at(self.slices.len() / 2);
-        [first, second].map(|half| half.iter().copied().sum())
+        halves(&self.slices)
+    }
+
+    pub(super) fn plain_halves(&self) -> [Work; 2] {
+        halves(&self.plain_slices)
     }
 
     /// Writes without a pause until the writes have taken `time`, but at least once.
@@ -159,6 +175,7 @@ impl Figures {
     ) -> CliResult {
         let mut spent = Duration::ZERO;
         let mut done = 0_u64;
+        let mut plain = Work::default();
         while done == 0 || (spent < time && done < max_batches) {
             stop.check()?;
             if !target.ready()? && done > 0 {
@@ -168,14 +185,25 @@ impl Figures {
             target.write_synced()?;
             let took = target.now() - begin;
             self.latencies.record(took);
-            self.sync_times.record(target.longest_sync().unwrap_or(took));
-            self.sum_of_squares += took.as_secs_f64().powi(2);
+            if let Some(longest_sync) = target.longest_sync() {
+                self.sync_times.record(longest_sync);
+            } else {
+                self.sync_times.record(took);
+                self.sum_of_squares += took.as_secs_f64().powi(2);
+                plain = Work { syncs: plain.syncs + 1, time: plain.time + took };
+            }
             spent += took;
             done += 1;
         }
         self.slices.push(Work { syncs: done, time: spent });
+        self.plain_slices.push(plain);
         Ok(())
     }
+}
+
+fn halves(slices: &[Work]) -> [Work; 2] {
+    let (first, second) = slices.split_at(slices.len() / 2);
+    [first, second].map(|half| half.iter().copied().sum())
 }
 
 /// The lower quartile, median and upper quartile of some measurements.

@@ -16,15 +16,19 @@ use clap::Args;
 use graven_net::task;
 use graven_wal::{Disk, RealDisk, SyncMethod};
 
-use self::assessment::{Assessment, FALLEN, is_steady};
+use self::assessment::{Assessment, Fall, is_steady};
+use self::drives::Drives;
+use self::durability::{Durability, Evidence, TOO_GOOD};
 use self::group_commit::GroupCommit;
 use self::log::LogTarget;
 use self::measure::{Figures, Stop, Target, interrupted};
+use self::probe::{PROBE, Probe};
 use self::raw::{Method, Prepared, RawFile};
 use self::series::{Group, Series, TimeLimit};
 use self::show::{Pair, Report, Row};
 use self::suitability::Suitability;
-use self::verdict::{Sample, TOO_GOOD, Verdict};
+use self::verdict::{Sample, Verdict};
+use super::median;
 use super::place::{Place, busy};
 use crate::context::Signals;
 use crate::error::{CliResult, ErrorCode, Failure};
@@ -33,12 +37,16 @@ use crate::progress::Progress;
 use crate::scratch::Scratch;
 use crate::{Global, context, out};
 
+mod all_syncs;
 mod assessment;
+mod drives;
+mod durability;
 #[cfg(test)]
 mod emulated_disks;
 mod group_commit;
 mod log;
 mod measure;
+mod probe;
 mod raw;
 mod series;
 mod show;
@@ -49,7 +57,7 @@ mod verdict;
 /// Measure the syncs of this disk, raw and through graven's log
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, and group commit with 1 to 64 writers, in less than 20 s unless syncs take over 50 ms.\nThe output ends with a verdict: whether the disk suits a node, its synced appends a second, its slowest syncs, whether its rate fell, the wal.sync to choose, and whether the syncs seem real.\nEach rate is work divided by time. If one may be off by more than a fifth, the output says that the run was too short.\nThe methods take turns, and a change is advised only if its gain exceeds both 15 % and the spread between rounds.\nThe files are new, take up to 1.4 GiB by default, and are removed afterwards."
+    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, and group commit with 1 to 64 writers, in less than 20 s unless syncs take over 50 ms.\nThe output ends with a verdict: whether the disk suits a node, its synced appends a second, its slowest syncs, whether its rate fell, the wal.sync to choose, and what the kernel shows of their durability. `graven bench cut` tests that.\nEach rate is work divided by time. If one may be off by more than a fifth, the output says that the run was too short.\nThe methods take turns, and a change is advised only if its gain exceeds both 15 % and the spread between rounds.\nThe files are new, take up to 1.4 GiB by default, and are removed afterwards."
 )]
 pub(super) struct Fsync {
     /// A directory on the disk to measure
@@ -62,7 +70,7 @@ pub(super) struct Fsync {
     #[arg(long)]
     full: bool,
     /// Measure N writers at the same time, each with its own file and thread; pwrite+fdatasync on
-    /// zero-filled files, raw only. The rates are those of one writer
+    /// zero-filled files, raw only. The rates are those of one writer. Takes about 4 times --seconds
     #[arg(long, value_name = "N", conflicts_with = "full", value_parser = clap::value_parser!(u32).range(1..=64))]
     writers: Option<u32>,
     /// The total size of the raw files that are measured together
@@ -92,16 +100,15 @@ const LOG_SEGMENTS: u64 = 6;
 const QUICK: Duration = Duration::from_secs(17);
 /// The part of [`QUICK`] that measures group commit.
 const QUICK_GROUP_COMMIT: Duration = Duration::from_millis(2100);
-/// Without `--full`, segments shrink to what the disk writes and syncs in this time. Preparing all
-/// files takes up to 25 times as long.
-const PROBE: Duration = Duration::from_millis(250);
+/// Bytes for each sync while files are prepared. These syncs count towards the longest one, so they
+/// are smaller than a node's largest batch.
+const PREPARATION_SYNC_BYTES: u64 = 4 << 20;
 /// The default log's segments stay this many times larger. The verdict rests on that log, and each
 /// new segment costs it a sync.
 const DEFAULT_SEGMENT_FACTOR: u64 = 4;
 /// The longest time for which `--writers` measures the smallest batch once more at its end.
 const REPEAT_MAX: Duration = Duration::from_secs(5);
-const TOO_SHORT: &str = "the run was too short for a disk this uneven: rates in the tables may be off by more than a fifth; \
-                         --full or --writers with more --seconds measures for longer";
+const LONGER_RUN: &str = "--writers 1 with more --seconds measures for longer";
 
 impl Fsync {
     pub(super) fn run(&self, global: &Global) -> CliResult {
@@ -141,6 +148,9 @@ pub(super) fn medium(dir: &Path) -> (String, Vec<String>) {
 
 /// The state of one run of the benchmark, which runs on a blocking thread.
 struct Session {
+    /// `--dir` as an absolute path.
+    measured_dir: PathBuf,
+    /// The temporary directory for all files.
     dir: PathBuf,
     place: Place,
     full: bool,
@@ -207,6 +217,7 @@ impl Session {
         let steps = (plan.len() + 1) * BATCHES.len();
 
         Ok(Session {
+            measured_dir: bench.dir.canonicalize().unwrap_or_else(|_| bench.dir.clone()),
             dir,
             place,
             full: bench.full,
@@ -224,16 +235,10 @@ impl Session {
     }
 
     fn measure(mut self) -> CliResult<Report> {
+        all_syncs::begin();
+        let start = self.start()?;
         if let Some(writers) = self.writers {
-            let raw = self.together(writers)?;
-            return Ok(Report {
-                place: self.place,
-                warnings: self.warnings,
-                raw,
-                wal: Vec::new(),
-                group_commit: Vec::new(),
-                verdict: None,
-            });
+            return self.together(start, writers);
         }
 
         self.progress.show(0, "group commit");
@@ -249,7 +254,14 @@ impl Session {
             self.clear()?;
             groups.push(self.compare(&cases)?);
         }
-        Ok(self.report(&groups, group_commit))
+        Ok(self.report(start, &groups, group_commit))
+    }
+
+    fn start(&self) -> CliResult<Start> {
+        let drives = self.place.block_device.as_deref().map(Drives::under).unwrap_or_default();
+        let mut probe = Probe::create(self.subdirectory("start")?, segment_bytes(self.size), &self.stop)?;
+        let bulk_rate = probe.bulk_rate()?;
+        Ok(Start { bulk_rate, evidence: probe.evidence(&drives)? })
     }
 
     /// `--seconds` for each measurement. Without `--full`, all must end `quick` after the start.
@@ -257,21 +269,15 @@ impl Session {
         TimeLimit { each: self.each, deadline: (!self.full).then(|| self.began + quick) }
     }
 
-    /// Shrinks the files if the disk is too slow to prepare them in time.
+    /// Shrinks the segments to what the disk writes and syncs in [`PROBE`], so that the files are
+    /// prepared in time. That takes up to 25 times as long.
     fn fit_size_to_speed(&mut self) -> CliResult {
         let wished = segment_bytes(self.size);
         if wished == MIN_SIZE_BYTES {
             return Ok(());
         }
-        let dir = self.subdirectory("probe")?;
-        let Some(mut file) = RawFile::make(dir, Method::Fdatasync, Prepared::Nothing, wished, &self.stop)? else {
-            return Ok(());
-        };
-
-        let mut figures = Figures::new()?;
-        file.begin(LARGEST_BATCH)?;
-        figures.slice(&mut file, PROBE, wished / LARGEST_BATCH as u64, &self.stop)?;
-        let affordable = (figures.syncs_per_second() * PROBE.as_secs_f64()) as u64 * LARGEST_BATCH as u64;
+        let bulk_rate = Probe::create(self.subdirectory("probe")?, wished, &self.stop)?.bulk_rate()?;
+        let affordable = (bulk_rate * PROBE.as_secs_f64()) as u64 * LARGEST_BATCH as u64;
 
         if affordable < wished {
             self.size = (affordable * SIZE_PER_SEGMENT).max(MIN_SIZE_BYTES);
@@ -350,12 +356,12 @@ impl Session {
     }
 
     /// Judges the results, and arranges them in rows by method, initial file state and batch size.
-    fn report(mut self, groups: &[Compared], group_commit: Vec<GroupCommit>) -> Report {
+    fn report(mut self, start: Start, groups: &[Compared], group_commit: Vec<GroupCommit>) -> Report {
         let group_syncs: Vec<_> = group_commit.iter().map(GroupCommit::syncs).collect();
         let all_series: Vec<_> = groups.iter().flat_map(|group| &group.series).collect();
-        let assessment = Assessment::of(&group_syncs, &all_series);
+        let assessment = Assessment::of(start.bulk_rate, &group_syncs, &all_series).with_all(all_syncs::so_far());
         if assessment.is_too_short_for_tables {
-            self.warn(TOO_SHORT.to_owned());
+            self.warn_too_short();
         }
 
         let mut members = Vec::new();
@@ -366,7 +372,6 @@ impl Session {
 
         let mut raw = Vec::new();
         let mut wal = Vec::new();
-        let mut raw_samples = Vec::new();
         let mut log_samples = Vec::new();
         for (member, all_sizes) in members {
             let Case { method, prepared } = member.case;
@@ -380,14 +385,25 @@ impl Session {
                     log_samples.push(sample(log));
                 }
                 raw.push(row(member.raw));
-                raw_samples.push(sample(member.raw));
             }
         }
         self.warn_too_fast(&raw);
 
         let suitability = groups.last().and_then(|logs| Suitability::of(&logs.series, assessment));
-        let verdict = suitability.map(|suitability| Verdict::of(&self.place, &log_samples, &raw_samples, suitability));
+        let verdict = suitability.map(|suitability| self.verdict(start.evidence, &raw, &log_samples, suitability));
         Report { place: self.place, warnings: self.warnings, raw, wal, group_commit, verdict }
+    }
+
+    fn verdict(&self, evidence: Evidence, raw: &[Row], log: &[Sample], suitability: Suitability) -> Verdict {
+        // The median leaves out the disk's waits, and so shows a cache even if it is throttled.
+        let fastest = raw.iter().map(|row| median(row.figures.slice_rates())).fold(0.0, f64::max);
+        Verdict::of(self.measured_dir.clone(), log, suitability, Durability::of(&self.place, evidence, fastest))
+    }
+
+    fn warn_too_short(&mut self) {
+        self.warn(format!(
+            "the run was too short for a disk this uneven: rates in the tables may be off by more than a fifth; {LONGER_RUN}"
+        ));
     }
 
     fn warn(&mut self, line: String) {
@@ -403,7 +419,7 @@ impl Session {
     }
 
     /// Measures `writers` threads that write and sync at the same time, each to its own file.
-    fn together(&mut self, writers: u32) -> CliResult<Vec<Row>> {
+    fn together(mut self, start: Start, writers: u32) -> CliResult<Report> {
         let method = Method::Fdatasync;
         let prepared = Prepared::ZeroFill;
         let make = |writer| {
@@ -412,51 +428,59 @@ impl Session {
         };
         let mut files = (0..writers).filter_map(|writer| make(writer).transpose()).collect::<CliResult<Vec<_>>>()?;
 
-        let mut rows = Vec::new();
+        let mut raw = Vec::new();
+        let mut are_steady = true;
         for batch_bytes in BATCHES {
-            let figures = self.write_together(&mut files, batch_bytes, self.each)?;
-            rows.push(Row { method, prepared, batch_bytes, figures });
+            let of_each = self.write_together(&mut files, batch_bytes, self.each)?;
+            are_steady &= of_each.iter().all(is_steady);
+            raw.push(Row { method, prepared, batch_bytes, figures: Figures::sum(&of_each)? });
         }
-
         // Without this repetition, a disk that begins to throttle would look slow for large
         // batches.
-        let first = rows[0].figures.syncs_per_second();
-        let again = self.write_together(&mut files, BATCHES[0], self.each.min(REPEAT_MAX))?.syncs_per_second();
-        if again < FALLEN * first {
+        let repeated = Figures::sum(&self.write_together(&mut files, BATCHES[0], self.each.min(REPEAT_MAX))?)?;
+
+        let rows = Vec::from_iter(raw.iter().map(|row| &row.figures));
+        let assessment = Assessment::of_writers(start.bulk_rate / f64::from(writers), &rows, &repeated, are_steady);
+        if !are_steady {
+            self.warn_too_short();
+        }
+        if let Some(Fall { from, to, unit }) = assessment.fall {
             self.warn(format!(
-                "the rate of the smallest batch fell during the run, from {first:.0} to {again:.0} syncs a second: \
-                 the disk began to throttle, or other load began"
+                "the rate fell during the run, from {from:.0} to {to:.0} {unit}: the disk began to throttle, or other load began"
             ));
         }
         if writers > 1 {
             self.warn(format!("the rates are those of one writer; the disk does {writers} times as much"));
         }
-        Ok(rows)
+
+        // After a fall, only the repetition shows the lasting speed of single appends.
+        let single = if assessment.fall.is_some() { &repeated } else { rows[0] };
+        let suitability =
+            Suitability::of_writers(single, rows[BATCHES.len() - 1], assessment.with_all(all_syncs::so_far()));
+        let verdict = Some(self.verdict(start.evidence, &raw, &[], suitability));
+        Ok(Report {
+            place: self.place,
+            warnings: self.warnings,
+            raw,
+            wal: Vec::new(),
+            group_commit: Vec::new(),
+            verdict,
+        })
     }
 
-    /// Writes to each file on a thread of its own, and pools the results.
-    fn write_together(&mut self, files: &mut [RawFile], batch_bytes: usize, time: Duration) -> CliResult<Figures> {
+    /// Writes to each file on a thread of its own, and returns the results of each.
+    fn write_together(&self, files: &mut [RawFile], batch_bytes: usize, time: Duration) -> CliResult<Vec<Figures>> {
         let work = |file: &mut RawFile| {
             let mut figures = Figures::new()?;
             file.begin(batch_bytes)?;
             figures.run(file, time, &self.stop)?;
             Ok(figures)
         };
-        let all: Vec<CliResult<Figures>> = std::thread::scope(|scope| {
+        std::thread::scope(|scope| {
             let threads: Vec<_> = files.iter_mut().map(|file| scope.spawn(|| work(file))).collect();
             let ended = |_| Err(Failure::internal("the thread of a writer panicked"));
             threads.into_iter().map(|thread| thread.join().unwrap_or_else(ended)).collect()
-        });
-
-        let mut figures = Figures::new()?;
-        for of_one in all {
-            let of_one = of_one?;
-            if !is_steady(&of_one) && time == self.each {
-                self.warn(TOO_SHORT.to_owned());
-            }
-            figures.add(&of_one);
-        }
-        Ok(figures)
+        })
     }
 
     /// Warns if the sync rate at 4 KiB is higher than a real disk can reach.
@@ -484,6 +508,14 @@ impl Session {
 
 fn segment_bytes(size: u64) -> u64 {
     (size / SIZE_PER_SEGMENT).clamp(MIN_SIZE_BYTES, SEGMENT_BYTES)
+}
+
+/// What a run has found in its first moments, before it could use up a burst credit.
+#[derive(Clone, Copy)]
+struct Start {
+    /// The syncs per second of the largest batch.
+    bulk_rate: f64,
+    evidence: Evidence,
 }
 
 /// One configuration to measure: a sync method, and the initial state of the file.

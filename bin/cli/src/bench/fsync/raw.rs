@@ -5,11 +5,13 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 
 use graven_wal::raw::{MappedFile, O_DSYNC};
 use graven_wal::{Disk, DiskFile, DiskMap, RealDisk, WriteMode};
 
 use super::measure::{Stop, Target};
+use super::{PREPARATION_SYNC_BYTES, all_syncs};
 use crate::error::{CliResult, Failure};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +35,12 @@ impl Method {
             Method::DirectDsync => "direct+dsync",
             Method::Msync => "msync",
         }
+    }
+
+    /// How the log writes and syncs with the `wal.sync` of this method. It differs from the raw
+    /// file in direct I/O, where several writes can share one sync.
+    pub(super) fn calls_of_log(self) -> &'static str {
+        if self == Method::DirectDsync { "direct+fdatasync" } else { self.name() }
     }
 
     /// The value of the setting `wal.sync` that selects this sync method; `None` for msync, which
@@ -173,6 +181,9 @@ impl RawFile {
                     let some = filler.len().min((self.size - at) as usize);
                     file.write_at(at, &filler[..some])?;
                     at += some as u64;
+                    if at.is_multiple_of(PREPARATION_SYNC_BYTES) {
+                        file.sync_data()?;
+                    }
                 }
             }
         }
@@ -201,7 +212,7 @@ impl RawFile {
             Method::Msync => {
                 if self.prepared == Prepared::Nothing {
                     file.set_len(self.size)?;
-                    file.sync_all()?;
+                    self.disk.open(NAME, None)?.sync_data()?;
                 }
                 Open::Mapped(MappedFile::map(&file, self.size)?)
             }
@@ -236,6 +247,7 @@ impl Target for RawFile {
 
     fn write_synced(&mut self) -> CliResult {
         let bytes = &self.buffer.bytes()[..self.len];
+        let began = Instant::now();
         let done = match &mut self.open {
             Some(Open::Plain(file, _map)) => {
                 let written = file.write_all_at(bytes, self.at);
@@ -250,6 +262,7 @@ impl Target for RawFile {
             None => Err(io::ErrorKind::NotConnected.into()),
         };
         done.map_err(|error| self.failure("write", &error))?;
+        all_syncs::record(began.elapsed());
         self.at += self.len as u64;
         Ok(())
     }

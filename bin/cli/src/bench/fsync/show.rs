@@ -16,7 +16,7 @@ pub(super) struct Report {
     pub(super) raw: Vec<Row>,
     pub(super) wal: Vec<Pair>,
     pub(super) group_commit: Vec<GroupCommit>,
-    /// `None` with `--writers`, because the log is not measured in that mode.
+    /// `None` if the file system refuses the default log.
     pub(super) verdict: Option<Verdict>,
 }
 
@@ -84,6 +84,7 @@ impl Report {
     pub(super) fn json(&self) -> Value {
         let wal = self.wal.iter().map(|pair| {
             let mut row = pair.log.json();
+            row["calls"] = json!(pair.log.method.calls_of_log());
             row["raw_same_method"] = self.raw[pair.raw_row].json();
             row["share"] = json!(rounded(self.share(pair), 1000.0));
             row
@@ -117,6 +118,7 @@ impl Report {
             let rows = self.wal.iter().map(|pair| {
                 let mut cells = pair.log.cells();
                 let raw = &self.raw[pair.raw_row];
+                cells[0] = pair.log.method.calls_of_log().to_owned();
                 cells.insert(1, pair.log.method.setting().unwrap_or("-").to_owned());
                 cells.push(format!("{:.0}", raw.figures.syncs_per_second()));
                 cells.push(format!("{:.0}%", self.share(pair) * 100.0));
@@ -144,11 +146,11 @@ impl Report {
     }
 
     fn histograms(&self) -> String {
-        let rows: Vec<(String, &Latencies)> = (self.raw.iter().map(|row| (row, "raw")))
-            .chain(self.wal.iter().map(|pair| (&pair.log, "log")))
-            .map(|(row, kind)| {
+        let rows: Vec<(String, &Latencies)> = (self.raw.iter().map(|row| (row, "raw", row.method.name())))
+            .chain(self.wal.iter().map(|pair| (&pair.log, "log", pair.log.method.calls_of_log())))
+            .map(|(row, kind, method)| {
                 let size = human_size(row.batch_bytes as u64);
-                (format!("{kind} {} {} {size}", row.method.name(), row.prepared.name()), &row.figures.latencies)
+                (format!("{kind} {method} {} {size}", row.prepared.name()), &row.figures.latencies)
             })
             .collect();
 
@@ -175,14 +177,14 @@ impl Report {
 
 const HEAD: [&str; 10] = ["METHOD", "PREPARED", "BATCH", "SYNCS/S", "SPREAD", "MB/S", "P50", "P99", "P99.9", "MAX"];
 const COLUMNS: &str = "
-METHOD       how the raw file writes and syncs a batch
+METHOD       how the file or the log writes and syncs a batch
 WAL.SYNC     the value of wal.sync in graven.toml that corresponds to the method
 PREPARED     what was done to the file beforehand; a node zero-fills its segments
 BATCH        bytes written for each sync
 SYNCS/S      batches written one after the other, divided by their time; MB/S is the same in bytes
 SPREAD       how much SYNCS/S varies between rounds: the range of their middle half
 P50 .. MAX   microseconds to write and sync a batch: median, percentiles and the longest
-RAW SYNCS/S  SYNCS/S of a plain file; SHARE is the log's rate relative to that
+RAW SYNCS/S  SYNCS/S of a plain file, for direct I/O with O_DSYNC; SHARE is the log's rate relative to that
 WRITERS      threads that each wait until one append is synced before they make the next
 ";
 

@@ -5,8 +5,11 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::assessment::{Assessment, Fall};
+use super::measure::Figures;
 use super::series::Series;
 use super::show::rounded;
+use super::{LARGEST_BATCH, LONGER_RUN};
+use crate::cluster::doctor::SLOW_SYNC_US;
 
 /// The default of `raft.disk_stall_ms`.
 const HAND_OVER: Duration = Duration::from_secs(1);
@@ -19,12 +22,12 @@ const NODE_ENDS: Duration = Duration::from_secs(30);
 /// A fail-over takes at most this many syncs, plus [`FAILOVER_BASE`].
 const FAILOVER_SYNCS: u32 = 10;
 const FAILOVER_BASE: Duration = Duration::from_secs(2);
-/// A p99 above this is slow even for a rotating disk, and people notice it in each request.
-const SLOW_P99: Duration = Duration::from_millis(100);
+/// The most that a node writes for one sync.
+const NODE_BATCH_BYTES: f64 = (8 << 20) as f64;
 /// With fewer samples, a p99 may miss syncs that are slow several times in a hundred.
 const P99_SAMPLES_MIN: u64 = 200;
 
-/// What the log with the default method achieved while it wrote alone.
+/// What one writer with the default method achieved: the log alone, or with `--writers` a raw file.
 #[derive(Debug, Clone)]
 pub(super) struct Suitability {
     appends_per_second: f64,
@@ -69,22 +72,51 @@ impl Suitability {
         })
     }
 
-    /// The result for a disk whose syncs all take `sync_time`.
+    /// The result of a run with `--writers`, from its smallest and its largest batches.
+    pub(super) fn of_writers(single: &Figures, bulk: &Figures, run: Assessment) -> Suitability {
+        Suitability {
+            appends_per_second: single.syncs_per_second(),
+            bulk_mb_per_second: bulk.syncs_per_second() * LARGEST_BATCH as f64 / 1e6,
+            p99: single.sync_times.quantile(0.99),
+            p99_samples: single.sync_times.count(),
+            run,
+        }
+    }
+
+    /// The result for a disk whose syncs all take `sync_time`, plus the time for their bytes.
     #[cfg(test)]
-    pub(super) fn steady(sync_time: Duration) -> Suitability {
-        let mut run = Assessment::of(&[], &[]);
-        run.longest_sync = sync_time;
-        Suitability { appends_per_second: 1.0, bulk_mb_per_second: 1.0, p99: sync_time, p99_samples: 1, run }
+    pub(super) fn steady(sync_time: Duration, mb_per_second: f64) -> Suitability {
+        let batch_mb = LARGEST_BATCH as f64 / 1e6;
+        Suitability {
+            appends_per_second: 1.0 / sync_time.as_secs_f64(),
+            bulk_mb_per_second: batch_mb / (sync_time.as_secs_f64() + batch_mb / mb_per_second),
+            p99: sync_time,
+            p99_samples: 1,
+            run: Assessment::of(0.0, &[], &[]).with_all(super::all_syncs::AllSyncs { count: 1, longest: sync_time }),
+        }
     }
 
     pub(super) fn grade(&self) -> Grade {
-        if self.run.longest_sync > SLOWEST_SUPPORTED {
+        let longest = self.run.longest_sync.max(self.node_batch_time());
+        if longest > SLOWEST_SUPPORTED {
             Grade::Unsuitable
-        } else if self.run.longest_sync > HAND_OVER || self.p99 > SLOW_P99 || self.run.fall.is_some() {
+        } else if longest > HAND_OVER || self.has_slow_syncs() || self.run.fall.is_some() {
             Grade::Limited
         } else {
             Grade::Suitable
         }
+    }
+
+    fn has_slow_syncs(&self) -> bool {
+        self.p99 >= Duration::from_micros(SLOW_SYNC_US)
+    }
+
+    /// The expected time of a node's largest batch: one sync, and the time for its bytes.
+    fn node_batch_time(&self) -> Duration {
+        let sync_seconds = 1.0 / self.appends_per_second;
+        let bulk_seconds = LARGEST_BATCH as f64 / 1e6 / self.bulk_mb_per_second;
+        let seconds_per_byte = (bulk_seconds - sync_seconds).max(0.0) / LARGEST_BATCH as f64;
+        Duration::try_from_secs_f64(sync_seconds + seconds_per_byte * NODE_BATCH_BYTES).unwrap_or(Duration::MAX)
     }
 
     pub(super) fn json(&self) -> Value {
@@ -108,6 +140,12 @@ impl Suitability {
             ),
             format!("Concurrent appends share their syncs, up to {:.0} MB/s.", self.bulk_mb_per_second),
         ];
+        if self.node_batch_time() > HAND_OVER {
+            lines.push(format!(
+                "A bulk load would stall a node: its largest batch of 8 MiB takes about {}, and small appends wait behind it.",
+                human_time(self.node_batch_time()),
+            ));
+        }
         if self.run.is_too_short_for_verdict {
             lines.push(
                 "The run was too short for a disk this uneven: these rates may be off by more than a fifth.".to_owned(),
@@ -129,9 +167,14 @@ impl Suitability {
             ),
             self.effect_of_longest_sync().to_owned(),
         ]);
+        if self.has_slow_syncs() {
+            lines.push(format!(
+                "With a p99 of {} ms or more, `graven doctor` and the alert GravenSlowSyncs warn of this disk.",
+                SLOW_SYNC_US / 1000,
+            ));
+        }
         if self.p99_samples < P99_SAMPLES_MIN {
-            lines
-                .push("So few syncs can miss slow ones, and the true p99 may be higher; --full takes more.".to_owned());
+            lines.push(format!("So few syncs can miss slow ones, and the true p99 may be higher; {LONGER_RUN}."));
         }
         lines
     }
@@ -148,7 +191,7 @@ impl Suitability {
                 )
             }
             None => format!(
-                "The rate did not fall in {} of writing. A burst credit that lasts longer would not show.",
+                "No fall of the rate showed in {} of writing. A burst credit may last longer than that.",
                 human_time(self.run.time)
             ),
         }

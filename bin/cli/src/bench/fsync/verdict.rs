@@ -1,20 +1,16 @@
 //! The conclusion of `graven bench fsync`: whether the disk suits a node, the recommended value of
 //! `wal.sync`, and whether syncs appear to really reach the disk.
 
+use std::path::PathBuf;
+
 use serde_json::{Value, json};
 
+use super::durability::Durability;
 use super::measure::Quartiles;
 use super::raw::Method;
 use super::show::rounded;
 use super::suitability::{Grade, Suitability};
-use crate::bench::median;
-use crate::bench::place::Place;
 
-/// A sync rate (per second) that is too high for any disk that really makes writes durable.
-pub(super) const TOO_GOOD: f64 = 100_000.0;
-/// A sync rate (per second) that an SSD reaches only if its write cache does not have to be
-/// flushed.
-const CACHED: f64 = 5_000.0;
 /// The minimum speedup (0.15 is 15 %) for which another sync method is recommended, even if the
 /// measurements have no noise.
 const MIN_GAIN: f64 = 0.15;
@@ -25,13 +21,6 @@ pub(super) struct Sample {
     pub(super) method: Method,
     /// Syncs per second in each round.
     pub(super) rates: Vec<f64>,
-}
-
-impl Sample {
-    /// The rate between the disk's waits, which shows a cache even if the disk is throttled.
-    fn median_rate(&self) -> f64 {
-        median(self.rates.clone())
-    }
 }
 
 /// The log's speed with one sync method, relative to a baseline method that was measured in
@@ -97,6 +86,8 @@ impl Comparison {
 
 #[derive(Debug)]
 pub(super) struct Verdict {
+    /// The measured directory, as an absolute path.
+    dir: PathBuf,
     method: Method,
     /// A comparison of each other sync method with the default method.
     alternatives: Vec<Comparison>,
@@ -104,20 +95,9 @@ pub(super) struct Verdict {
     durability: Durability,
 }
 
-/// A guess, from the sync rate and the file system type, at whether syncs really make data durable.
-/// Only a power failure test could prove that.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Durability {
-    Plausible,
-    Cached,
-    Remote,
-    Implausible,
-    Memory,
-}
-
 impl Verdict {
     /// Derives the benchmark's conclusion. The samples of each method are ordered by batch size.
-    pub(super) fn of(place: &Place, log: &[Sample], raw: &[Sample], suitability: Suitability) -> Verdict {
+    pub(super) fn of(dir: PathBuf, log: &[Sample], suitability: Suitability, durability: Durability) -> Verdict {
         let [default, others @ ..] = Method::OF_LOG;
         let alternatives = Vec::from_iter(others.into_iter().filter_map(|other| Comparison::of(log, other, default)));
 
@@ -130,15 +110,11 @@ impl Verdict {
             }
         }
 
-        let fastest = raw.iter().map(Sample::median_rate).fold(0.0, f64::max);
-        Verdict { method, alternatives, suitability, durability: Durability::of(place, fastest) }
+        Verdict { dir, method, alternatives, suitability, durability }
     }
 
     fn grade(&self) -> Grade {
-        match self.durability {
-            Durability::Implausible | Durability::Memory => Grade::Unsuitable,
-            Durability::Plausible | Durability::Cached | Durability::Remote => self.suitability.grade(),
-        }
+        if self.durability.is_implausible() { Grade::Unsuitable } else { self.suitability.grade() }
     }
 
     pub(super) fn json(&self) -> Value {
@@ -146,57 +122,27 @@ impl Verdict {
         verdict["suitability"] = json!(self.grade().name_and_text().0);
         verdict["wal_sync"] = json!(self.method.setting());
         verdict["alternatives"] = self.alternatives.iter().map(Comparison::json).collect();
-        verdict["durability"] = json!(self.durability.name_and_text().0);
+        verdict["durability"] = json!(self.durability.name());
+        verdict["durability_basis"] = json!(self.durability.basis());
         verdict
     }
 
     pub(super) fn text(&self) -> String {
         let alternatives: String = self.alternatives.iter().map(Comparison::line).collect();
         let reason = match self.method {
+            Method::Fdatasync if self.alternatives.is_empty() => "the default; this run has measured no other value",
             Method::Fdatasync => "the default; no other value is clearly faster",
             Method::DirectDsync => "its gain exceeds the spread, but recent records bypass the page cache",
             _ => "its gain exceeds the spread",
         };
         let suitability = self.suitability.lines().join("\n  ");
+        let wal_sync = self.method.setting().unwrap_or_default();
+        let durability = self.durability.lines(&self.dir, wal_sync).join("\n  ");
 
         format!(
-            "\nverdict\n  {}\n  {suitability}\n{alternatives}  Choose wal.sync = \"{}\": {reason}.\n  {}.\n",
+            "\nverdict\n  {}\n  {suitability}\n{alternatives}  Choose wal.sync = \"{wal_sync}\": {reason}.\n  {durability}\n",
             self.grade().name_and_text().1,
-            self.method.setting().unwrap_or_default(),
-            self.durability.name_and_text().1,
         )
-    }
-}
-
-impl Durability {
-    fn of(place: &Place, syncs_per_second: f64) -> Durability {
-        let has_no_barriers = place.mount_options.split(',').any(|option| matches!(option, "nobarrier" | "barrier=0"));
-        if place.is_memory() {
-            Durability::Memory
-        } else if syncs_per_second > TOO_GOOD {
-            Durability::Implausible
-        } else if place.is_remote() {
-            Durability::Remote
-        } else if syncs_per_second > CACHED || has_no_barriers {
-            Durability::Cached
-        } else {
-            Durability::Plausible
-        }
-    }
-
-    fn name_and_text(self) -> (&'static str, &'static str) {
-        match self {
-            Durability::Plausible => {
-                ("plausible", "The disk does not seem to lie, but only a power cut can prove that")
-            }
-            Durability::Cached => (
-                "doubtful",
-                "The disk may lie: its syncs seem to end in a cache, which is safe only with power-loss protection",
-            ),
-            Durability::Remote => ("doubtful", "The disk may lie: a server decides whether a sync reaches it"),
-            Durability::Implausible => ("implausible", "The disk seems to lie: no real sync is this fast"),
-            Durability::Memory => ("implausible", "This is memory and no disk: a power cut loses all records"),
-        }
     }
 }
 
@@ -204,13 +150,15 @@ impl Durability {
 mod tests {
     use std::time::Duration;
 
+    use super::super::durability::Evidence;
     use super::*;
+    use crate::bench::place::Place;
 
     const MILLISECOND: Duration = Duration::from_millis(1);
 
-    fn place(filesystem: &str, options: &str) -> Place {
-        let (device, write_cache) = Default::default();
-        Place { filesystem: filesystem.to_owned(), device, mount_options: options.to_owned(), write_cache }
+    fn verdict_of(filesystem: &str, log: &[Sample], suitability: Suitability) -> Verdict {
+        let durability = Durability::of(&Place::mounted(filesystem, "rw"), Evidence::default(), 1000.0);
+        Verdict::of(PathBuf::from("/d"), log, suitability, durability)
     }
 
     /// Two samples for `method`: one with the sync rates `rates` for single appends, and one with a
@@ -223,7 +171,7 @@ mod tests {
     /// `fdatasync`, the default method, gets a steady 1,000 single appends per second.
     fn verdict(others: &[Vec<Sample>]) -> Value {
         let log = [samples(Method::Fdatasync, [1000.0; 5]), others.concat()].concat();
-        Verdict::of(&place("ext4", "rw"), &log, &log, Suitability::steady(MILLISECOND)).json()
+        verdict_of("ext4", &log, Suitability::steady(MILLISECOND, 500.0)).json()
     }
 
     #[test]
@@ -242,6 +190,8 @@ mod tests {
         let log = samples(Method::Fdatasync, [1000.0; 5]);
         for (filesystem, sync_ms, grade, effect) in [
             ("ext4", 1, "suitable", "No sync took over 1 s"),
+            ("ext4", 49, "suitable", "No sync took over 1 s"),
+            ("ext4", 50, "limited", "`graven doctor` and the alert"),
             ("ext4", 300, "limited", "a fail-over takes up to 5.0 s"),
             ("ext4", 1500, "limited", "a leader hands over"),
             ("ext4", 2500, "unsuitable", "may lose its leader"),
@@ -249,7 +199,7 @@ mod tests {
             ("ext4", 31_000, "unsuitable", "A node ends"),
             ("tmpfs", 1, "unsuitable", "This is memory"),
         ] {
-            let verdict = Verdict::of(&place(filesystem, "rw"), &log, &log, Suitability::steady(sync_ms * MILLISECOND));
+            let verdict = verdict_of(filesystem, &log, Suitability::steady(sync_ms * MILLISECOND, 500.0));
             assert_eq!(verdict.json()["suitability"], grade);
             assert!(verdict.text().contains(effect), "{}", verdict.text());
         }
@@ -280,16 +230,18 @@ mod tests {
     }
 
     #[test]
-    fn speed_and_file_system_decide_whether_syncs_seem_real() {
-        for (filesystem, options, rate, expected) in [
-            ("ext4", "rw", 900.0, Durability::Plausible),
-            ("ext4", "rw,nobarrier", 900.0, Durability::Cached),
-            ("ext4", "rw", 20_000.0, Durability::Cached),
-            ("ext4", "rw", 200_000.0, Durability::Implausible),
-            ("nfs4", "rw", 900.0, Durability::Remote),
-            ("tmpfs", "rw", 900.0, Durability::Memory),
-        ] {
-            assert_eq!(Durability::of(&place(filesystem, options), rate), expected);
+    fn a_disk_that_is_slow_for_bulk_loads_is_graded_by_a_nodes_largest_batch() {
+        for (mb_per_second, grade) in [(2.0, "unsuitable"), (6.0, "limited"), (20.0, "suitable")] {
+            let verdict = verdict_of("ext4", &[], Suitability::steady(MILLISECOND, mb_per_second));
+            assert_eq!(verdict.json()["suitability"], grade);
+            assert_eq!(verdict.text().contains("A bulk load would stall a node"), grade != "suitable");
         }
+    }
+
+    #[test]
+    fn the_alert_has_the_limit_of_the_verdict() {
+        let rules = include_str!("../../../../../docs/monitoring/alerts.yml");
+        let seconds = crate::cluster::doctor::SLOW_SYNC_US as f64 / 1e6;
+        assert!(rules.contains(&format!("fsync_duration_seconds_bucket[5m])) >= {seconds}\n")));
     }
 }

@@ -260,8 +260,8 @@ const SPACE_HOURS: u64 = 24;
 /// system is slow and will soon be full.
 const SPACE_PART: u64 = 20;
 /// The p99 sync latency that causes a warning: a third of the default minimum election timeout.
-/// Slow syncs cause elections.
-const SLOW_SYNC_US: u64 = 50_000;
+/// `graven bench fsync` and the alert `GravenSlowSyncs` have the same limit.
+pub(crate) const SLOW_SYNC_US: u64 = 50_000;
 /// Minimum numbers of timed syncs for judging the median and the p99 of the sync latency. With
 /// fewer, one slow sync would decide the result.
 const SYNCS_FOR_MEDIAN: u64 = 3;

@@ -11,6 +11,7 @@ use clap::Args;
 use serde_json::json;
 
 use self::facts::Facts;
+pub(crate) use self::judge::SLOW_SYNC_US;
 use self::judge::{Finding, Level};
 use crate::error::CliResult;
 use crate::{Global, out};
