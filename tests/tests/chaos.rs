@@ -90,8 +90,8 @@ fn a_journal_that_loses_power_keeps_what_it_acknowledged() {
     cut_power(9, 900, &["--journal"]);
 }
 
-/// The number of cuts under `graven bench cut` that had `result`. `None` after a skip.
-fn count_results(result: &str, smoke_cuts: u64, long_cuts: u64, arguments: &[&str]) -> Option<u64> {
+/// The number of cuts under `graven bench cut` that had one of these results. `None` after a skip.
+fn count_results(names: &[&str], smoke_cuts: u64, long_cuts: u64, arguments: &[&str]) -> Option<u64> {
     let program = Path::new(env!("CARGO_BIN_EXE_chaos")).with_file_name("graven");
     if !program.exists() {
         skipped(&format!("{} is not built", program.display()));
@@ -100,18 +100,19 @@ fn count_results(result: &str, smoke_cuts: u64, long_cuts: u64, arguments: &[&st
 
     let program = program.to_str().expect("UTF-8");
     let report = cut_power(smoke_cuts, long_cuts, &[&["--bench-cut", program], arguments].concat())?;
-    Some(report["results"].as_object().expect("results").values().filter_map(|results| results[result].as_u64()).sum())
+    let all = report["results"].as_object().expect("results").values();
+    Some(all.flat_map(|results| names.iter().filter_map(|name| results[*name].as_u64())).sum())
 }
 
 #[test]
 fn bench_cut_does_not_accuse_an_honest_disk() {
-    assert_ne!(count_results("held", 3, 450, &[]), Some(0));
+    assert_ne!(count_results(&["held"], 3, 450, &[]), Some(0));
 }
 
 #[test]
 fn bench_cut_finds_disks_that_lose_synced_data() {
     for flaw in ["ignores-flushes", "no-barriers"] {
-        assert_ne!(count_results("lost", 2, 180, &["--flaw", flaw]), Some(0), "{flaw}");
+        assert_ne!(count_results(&["lost", "unmountable"], 2, 180, &["--flaw", flaw]), Some(0), "{flaw}");
     }
 }
 

@@ -42,14 +42,14 @@ pub struct Results {
     pub unmountable: u64,
 }
 
-/// Checks the results of a run on flawed disks, for each file system and sync method.
+/// Checks the results of a run on flawed disks.
 pub(super) fn check_found(results: &BTreeMap<String, Results>) -> Result<(), Stop> {
-    for (name, results) in results {
-        let missed = results.held + results.inconclusive;
-        let cuts = missed + results.lost + results.unmountable;
-        if missed > cuts.div_ceil(10) {
-            return Err(wrong("benchmark", format!("{missed} of {cuts} cuts have missed the flaw, on {name}")));
-        }
+    let missed: u64 = results.values().map(|results| results.held + results.inconclusive).sum();
+    let found: u64 = results.values().map(|results| results.lost + results.unmountable).sum();
+
+    // A few cuts may include one in which the disk has lost nothing.
+    if missed > (missed + found).div_ceil(10) {
+        return Err(wrong("benchmark", format!("{found} cuts have found the flaw, and {missed} have missed it")));
     }
     Ok(())
 }

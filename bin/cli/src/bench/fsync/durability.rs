@@ -110,7 +110,8 @@ impl Durability {
                 )
             }
             Durability::Unflushed(FlushCount { flushes, syncs }) => format!(
-                "The drive has a volatile cache, but got only {flushes} flushes during {syncs} syncs: a power cut can lose synced records."
+                "The drive has a volatile cache, but got only {flushes} flushes during {syncs} syncs: a power \
+                 cut can lose synced records."
             ),
             Durability::Untested => {
                 "Durability is untested: the kernel does not show whether these syncs reach a drive.".to_owned()

@@ -70,7 +70,7 @@ pub(super) struct Fsync {
     #[arg(long)]
     full: bool,
     /// Measure N writers at the same time, each with its own file and thread; pwrite+fdatasync on
-    /// zero-filled files, raw only. The rates are those of one writer. Takes about 4 times --seconds
+    /// zero-filled files, raw only. The rates are those of one writer
     #[arg(long, value_name = "N", conflicts_with = "full", value_parser = clap::value_parser!(u32).range(1..=64))]
     writers: Option<u32>,
     /// The total size of the raw files that are measured together
@@ -402,7 +402,8 @@ impl Session {
 
     fn warn_too_short(&mut self) {
         self.warn(format!(
-            "the run was too short for a disk this uneven: rates in the tables may be off by more than a fifth; {LONGER_RUN}"
+            "the run was too short for a disk this uneven: rates in the tables may be off by more than a fifth; \
+             {LONGER_RUN}"
         ));
     }
 
@@ -446,7 +447,8 @@ impl Session {
         }
         if let Some(Fall { from, to, unit }) = assessment.fall {
             self.warn(format!(
-                "the rate fell during the run, from {from:.0} to {to:.0} {unit}: the disk began to throttle, or other load began"
+                "the rate fell during the run, from {from:.0} to {to:.0} {unit}: the disk began to throttle, or \
+                 other load began"
             ));
         }
         if writers > 1 {

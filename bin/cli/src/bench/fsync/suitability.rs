@@ -142,7 +142,8 @@ impl Suitability {
         ];
         if self.node_batch_time() > HAND_OVER {
             lines.push(format!(
-                "A bulk load would stall a node: its largest batch of 8 MiB takes about {}, and small appends wait behind it.",
+                "A bulk load would stall a node: its largest batch of 8 MiB takes about {}, and small appends \
+                 wait behind it.",
                 human_time(self.node_batch_time()),
             ));
         }
