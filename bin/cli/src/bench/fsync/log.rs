@@ -6,12 +6,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use graven_frame::{Body, GROUP_HEADER_BYTES, GroupBuilder, GroupHeaderSpec, RECORD_HEADER_BYTES};
-use graven_wal::{AppendError, CreateError, Options, PrepareState, RealDisk, SyncMethod, Wal};
+use graven_wal::{CreateError, Options, PrepareState, RealDisk, SyncMethod, Wal};
 
+use super::PREPARATION_SYNC_BYTES;
 use super::measure::{Stop, Target};
 use super::raw::Method;
-use crate::bench::log::{create_log, records_after};
-use crate::error::{CliResult, ErrorCode, Failure};
+use crate::bench::log::{append_failure, create_log, log_failure, records_after};
+use crate::error::CliResult;
 
 pub(super) struct LogTarget {
     wal: Wal<RealDisk>,
@@ -32,13 +33,14 @@ thread_local! {
 struct Syncs {
     /// When the write began, or its last sync ended.
     since: Instant,
-    longest: Option<Duration>,
+    longest: Duration,
+    count: u32,
 }
 
 fn on_sync() {
-    if let Some(Syncs { since, longest }) = SYNCS.get() {
+    if let Some(Syncs { since, longest, count }) = SYNCS.get() {
         let now = Instant::now();
-        SYNCS.set(Some(Syncs { since: now, longest: longest.max(Some(now - since)) }));
+        SYNCS.set(Some(Syncs { since: now, longest: longest.max(now - since), count: count + 1 }));
     }
 }
 
@@ -53,9 +55,6 @@ pub(super) fn sync_method(method: Method) -> Option<SyncMethod> {
     }
 }
 
-/// Bytes that are zeroed in one step. The measurement can be stopped between steps.
-const STEP_BYTES: u64 = 4 << 20;
-
 impl LogTarget {
     /// Creates a log in an empty directory, and fills its first segment. Returns `None` if the sync
     /// method is not supported on this file system.
@@ -64,20 +63,23 @@ impl LogTarget {
         match create_log(dir, &options) {
             Ok(()) => {}
             Err(CreateError::Config { .. }) => return Ok(None),
-            Err(error) => return Err(failure(&error)),
+            Err(error) => return Err(log_failure(&error)),
         }
-        let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| failure(&error))?;
+        let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| log_failure(&error))?;
         graven_wal::watch_syncs(on_sync);
         let stop = stop.clone();
         let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, segment_bytes, unreleased_bytes: 0, stop };
 
-        // A log's first segment is not zero-filled like later segments. Fill it now, with a single
-        // sync, so that the measurement starts in a zero-filled segment.
+        // A log's first segment is not zero-filled like later segments. Fill it now, so that the
+        // measurement starts in a zero-filled segment.
         log.begin(super::LARGEST_BATCH)?;
         log.rest()?;
         while log.wal.stats().rotations == 0 {
             log.stop.check()?;
             log.append()?;
+            if log.wal.last_index().is_multiple_of(PREPARATION_SYNC_BYTES / super::LARGEST_BATCH as u64) {
+                log.wal.sync().map_err(append_failure)?;
+            }
         }
         log.wal.sync().map_err(append_failure)?;
         log.rest()?;
@@ -101,7 +103,7 @@ impl Target for LogTarget {
     fn begin(&mut self, batch_bytes: usize) -> CliResult {
         let payload = vec![0xa5; batch_bytes.saturating_sub(GROUP_HEADER_BYTES + RECORD_HEADER_BYTES)];
         let mut builder = GroupBuilder::new();
-        builder.push(&[], &payload).map_err(|error| failure(&error))?;
+        builder.push(&[], &payload).map_err(|error| log_failure(&error))?;
         let group = builder.finish(GroupHeaderSpec::default());
         // Computes the body's checksum outside the measured time. A real node also knows the
         // checksum before the entry is built.
@@ -115,7 +117,7 @@ impl Target for LogTarget {
     }
 
     fn write_synced(&mut self) -> CliResult {
-        SYNCS.set(Some(Syncs { since: Instant::now(), longest: None }));
+        SYNCS.set(Some(Syncs { since: Instant::now(), longest: Duration::ZERO, count: 0 }));
 
         // A log that gets no rest recycles its segments between two writes, as a busy node does.
         if self.unreleased_bytes >= self.segment_bytes {
@@ -126,27 +128,15 @@ impl Target for LogTarget {
     }
 
     fn longest_sync(&self) -> Option<Duration> {
-        SYNCS.get()?.longest
+        SYNCS.get().filter(|syncs| syncs.count > 1).map(|syncs| syncs.longest)
     }
 
     /// Deletes or recycles old segments and zero-fills the spare segments, as an idle node does.
     fn rest(&mut self) -> CliResult {
         self.release()?;
-        while self.wal.prepare(STEP_BYTES).map_err(append_failure)? == PrepareState::More {
+        while self.wal.prepare(PREPARATION_SYNC_BYTES).map_err(append_failure)? == PrepareState::More {
             self.stop.check()?;
         }
         Ok(())
     }
-}
-
-fn append_failure(error: AppendError) -> Failure {
-    match error {
-        AppendError::DiskFull { .. } => Failure::new(ErrorCode::DiskFull, format!("graven's log: {error}")),
-        _ => failure(&error),
-    }
-}
-
-fn failure(error: &dyn std::error::Error) -> Failure {
-    let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
-    Failure::internal(format!("graven's log: {error}{cause}"))
 }
