@@ -96,6 +96,31 @@ fn a_killed_writer_is_inconclusive_and_its_files_are_removed() {
 }
 
 #[test]
+fn files_of_others_stay_in_the_directory_of_a_run() {
+    let dir = dir_on_disk();
+    let lines = killed_run(dir.path(), 20);
+    let notes = dir.path().join("graven-cut/notes.txt");
+    fs::write(&notes, "pulled the plug").expect("written");
+
+    verify(dir.path(), &lines).expect(4);
+
+    assert_eq!(Vec::from_iter(files(dir.path()).into_keys()), [notes]);
+}
+
+#[test]
+fn another_file_system_at_the_mount_point_is_not_accused() {
+    let dir = dir_on_disk();
+    let lines = killed_run(dir.path(), 20);
+    fs::remove_dir_all(dir.path().join("graven-cut")).expect("removed");
+
+    let (first, acks) = lines.split_once('\n').expect("several lines");
+    let mut header: Value = serde_json::from_str(first).expect("JSON");
+    header["file_system_id"] = json!(1);
+
+    expect_refusal(verify(dir.path(), &format!("{header}\n{acks}")), "another file system");
+}
+
+#[test]
 fn a_run_that_has_lost_only_unsynced_data_has_held_even_after_releases() {
     let dir = dir_on_disk();
     let lines = killed_run(dir.path(), 5000);

@@ -13,7 +13,7 @@ use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use super::lines::RunId;
-use crate::bench::place;
+use crate::bench::place::{self, Place};
 use crate::error::{CliResult, Failure};
 
 const NAME: &str = "graven-cut";
@@ -24,8 +24,8 @@ const LOCK: &str = "LOCK";
 /// An extended attribute of `DIR` with the ids of the last runs that `verify` has removed. Without
 /// it, a second `verify` of the same lines would take the missing files for a loss.
 const VERIFIED: &str = "user.graven.cut.verified";
-/// The length of that attribute: 32 runs, which is more than a series of cuts needs.
-const VERIFIED_BYTES_MAX: usize = 256;
+/// The length of that attribute: 256 runs, which fit into one block of ext4.
+const VERIFIED_BYTES_MAX: usize = 2048;
 
 pub(super) struct RunDirectory {
     /// `DIR` as an absolute path without links.
@@ -53,6 +53,15 @@ impl RunDirectory {
             }
         }
         Err(failed(&io::ErrorKind::NotFound.into()))
+    }
+
+    /// The id of the file system that holds the mount point, if that id outlasts a restart. ext4
+    /// and btrfs derive it from their UUID, but XFS from the number of its device.
+    pub(super) fn file_system_id(&self) -> Option<u64> {
+        if !matches!(Place::of(&self.mount_point).filesystem.as_str(), "ext4" | "btrfs") {
+            return None;
+        }
+        rustix::fs::statvfs(&self.mount_point).ok().map(|stat| stat.f_fsid)
     }
 
     pub(super) fn disk(&self) -> RealDisk {
@@ -146,9 +155,13 @@ impl RunDirectory {
         runs[..length].to_vec()
     }
 
-    /// Removes the directory. The removal is synced, so that the next cut cannot undo it.
+    /// Removes the run's files, and the directory unless it holds others. The removal is synced, so
+    /// that the next cut cannot undo it.
     pub(super) fn remove(&self) -> io::Result<()> {
-        fs::remove_dir_all(&self.path)?;
+        for name in self.disk().list()?.iter().filter(|name| is_file_of_run(name)) {
+            fs::remove_file(self.path.join(name))?;
+        }
+        fs::remove_dir(&self.path)?;
         File::open(&self.parent)?.sync_all()
     }
 
@@ -167,6 +180,14 @@ impl RunDirectory {
     fn control_path(&self, run: RunId) -> PathBuf {
         self.path.join(format!("{CONTROL_PREFIX}{run}"))
     }
+}
+
+/// Whether `write` creates a file of this name. `wal/FORMAT.md` lists those of a log.
+fn is_file_of_run(name: &str) -> bool {
+    [LOCK, "cut", "first.new"].contains(&name)
+        || name.ends_with(".seg")
+        || name.starts_with(CONTROL_PREFIX)
+        || name.starts_with("deleting-before-")
 }
 
 /// Whether an error says nothing about the data, but that this process cannot get at it. A damaged

@@ -127,7 +127,8 @@ impl Judgement {
             }
             Finding::Lost => "This disk loses synced data: do not run a node on it as it is.",
             Finding::LostEverything => {
-                "Unless someone has removed the files, this disk loses synced data: do not run a node on it as it is."
+                "Check that this is the tested disk, and that nobody has removed or verified the run. If so, it \
+                 loses synced data: do not run a node on it as it is."
             }
             Finding::Held => {
                 "One cut proves little, so repeat it. A reset, or the kill of a virtual machine, does not test the \
@@ -159,7 +160,8 @@ mod tests {
     fn judge(last_line: u64, intact: &[RangeInclusive<u64>], control: Option<u64>) -> Judgement {
         let run = RunId(1);
         let [host, path, mount_point] = Default::default();
-        let header = Header { version: VERSION, run, host, path, mount_point, sync: SyncSetting::Fdatasync };
+        let sync = SyncSetting::Fdatasync;
+        let header = Header { version: VERSION, run, host, path, mount_point, file_system_id: None, sync };
         let recent = (last_line.saturating_sub(KEPT_ITEMS) + 1..=last_line).map(|item| Ack { run, item, ms: item });
 
         let witnessed = Witnessed { header, acknowledged: last_line, recent: recent.collect(), foreign_lines: 0 };

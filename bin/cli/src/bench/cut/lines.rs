@@ -25,6 +25,7 @@ pub(super) struct Header {
     pub(super) host: String,
     pub(super) path: String,
     pub(super) mount_point: String,
+    pub(super) file_system_id: Option<u64>,
     pub(super) sync: SyncSetting,
 }
 

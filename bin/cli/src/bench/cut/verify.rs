@@ -107,6 +107,9 @@ fn check_run(directory: &RunDirectory, header: &Header) -> CliResult<bool> {
                 host()
             )
         }
+        None if header.file_system_id.is_some_and(|id| directory.file_system_id() != Some(id)) => {
+            format!("{} holds another file system than during the run; mount the tested one there", header.mount_point)
+        }
         None => return Ok(false),
     };
     Err(Failure::usage(refusal))

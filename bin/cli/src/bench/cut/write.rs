@@ -141,6 +141,7 @@ impl Writer<'_> {
             host: host(),
             path: directory.path.display().to_string(),
             mount_point: directory.mount_point.display().to_string(),
+            file_system_id: directory.file_system_id(),
             sync,
         })?;
 

@@ -136,6 +136,12 @@ impl Report {
         );
         text.push_str(&self.histograms());
         text.push_str(COLUMNS);
+        if !self.wal.is_empty() {
+            text.push_str(COLUMNS_OF_LOG);
+        }
+        if !self.group_commit.is_empty() {
+            text.push_str(COLUMNS_OF_GROUP_COMMIT);
+        }
         if let Some(verdict) = &self.verdict {
             text.push_str(&verdict.text());
             if !self.warnings.is_empty() {
@@ -178,13 +184,17 @@ impl Report {
 const HEAD: [&str; 10] = ["METHOD", "PREPARED", "BATCH", "SYNCS/S", "SPREAD", "MB/S", "P50", "P99", "P99.9", "MAX"];
 const COLUMNS: &str = "
 METHOD       how the file or the log writes and syncs a batch
-WAL.SYNC     the value of wal.sync in graven.toml that corresponds to the method
 PREPARED     what was done to the file beforehand; a node zero-fills its segments
 BATCH        bytes written for each sync
 SYNCS/S      batches written one after the other, divided by their time; MB/S is the same in bytes
 SPREAD       how much SYNCS/S varies between rounds: the range of their middle half
 P50 .. MAX   microseconds to write and sync a batch: median, percentiles and the longest
+";
+const COLUMNS_OF_LOG: &str = "\
+WAL.SYNC     the value of wal.sync in graven.toml that corresponds to the method
 RAW SYNCS/S  SYNCS/S of a plain file, for direct I/O with O_DSYNC; SHARE is the log's rate relative to that
+";
+const COLUMNS_OF_GROUP_COMMIT: &str = "\
 WRITERS      threads that each wait until one append is synced before they make the next
 ";
 

@@ -138,7 +138,7 @@ impl Suitability {
                 "With the default wal.sync, it allows {:.0} synced appends a second, one after the other.",
                 self.appends_per_second
             ),
-            format!("Concurrent appends share their syncs, up to {:.0} MB/s.", self.bulk_mb_per_second),
+            format!("With batches of 1 MiB for each sync, it allows {:.0} MB/s.", self.bulk_mb_per_second),
         ];
         if self.node_batch_time() > HAND_OVER {
             lines.push(format!(
