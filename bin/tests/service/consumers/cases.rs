@@ -238,7 +238,8 @@ async fn a_commit_that_is_repeated_after_a_cancellation_is_stored_once() {
 fn copy_over(dev: &mut Dev, from: &str, to: &str) {
     dev.kill("n1");
     let _ = std::fs::remove_dir_all(dev.dir.join(to));
-    assert!(Command::new("cp").arg("-a").args([from, to]).current_dir(&dev.dir).status().unwrap().success());
+    let copied = Command::new("cp").arg("-a").args([from, to]).current_dir(&dev.dir).status();
+    assert!(copied.expect("cp runs").success());
     dev.start_node("n1");
 }
 
