@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use crate::bench_cut::{Writer, dir_on_disk};
 use crate::common::{Dev, PATIENCE, graven, signal, wait_for, wait_for_exit};
 
-/// Linux's value. rustix's constant of this name is `O_SYNC`, which has one more bit.
+/// The flag `O_DSYNC` of Linux. rustix's `OFlags::DSYNC` is really `O_SYNC`, which adds a bit.
 const O_DSYNC: u32 = 0o10_000;
 const O_DIRECT: u32 = OFlags::DIRECT.bits();
 

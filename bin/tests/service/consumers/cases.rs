@@ -73,7 +73,7 @@ async fn a_batch_has_the_live_records_of_several_entries() {
     let mut busy = live().await.unwrap();
     let mut witness = live().await.unwrap();
 
-    // The witness lets the node send each record on its own.
+    // A second reader receives each record before the next append, so the node sends them singly.
     let count = 20;
     for _ in 0..count {
         client.stream("orders").append(["live"]).await.unwrap();

@@ -8,7 +8,7 @@ static COUNT: AtomicU64 = AtomicU64::new(0);
 static LONGEST_US: AtomicU64 = AtomicU64::new(0);
 static RECENT_LONGEST_US: AtomicU64 = AtomicU64::new(0);
 
-/// The syncs since [`begin`].
+/// Statistics of all syncs that this process has made since [`begin`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AllSyncs {
     pub(super) count: u64,

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 /// More layers than partitions, RAID, encryption and LVM make together.
 const LAYERS_MAX: u32 = 8;
-/// The positions of completed writes and flushes in a drive's file `stat`. Linux counts flushes
-/// from version 5.5 on.
+/// Indexes of the counters of completed writes and flushes in `/sys/block/DRIVE/stat`. Linux counts
+/// flushes from version 5.5 on.
 const WRITES_FIELD: usize = 4;
 const FLUSHES_FIELD: usize = 15;
 

@@ -286,8 +286,8 @@ impl<'a> Operator<'a> {
         locked(&self.round.ledger).on_new_history();
         drop(writer);
 
-        // An old client may take the nodes for outdated, so the manual asks for a restart. Until
-        // then, a consumer may wait or fail, but must not skip the new history's records.
+        // A client from before the restore may treat the restored nodes as stale, so the manual
+        // says to restart it. Until then, a consumer may wait or fail, but must skip no new record.
         self.await_records();
         self.restart_steady_readers();
         self.await_groups(|group| group.mode == Mode::Steady);
