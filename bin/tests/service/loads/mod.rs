@@ -9,6 +9,7 @@
 //!
 //! Memory and descriptors belong to the whole process, so each round runs in a child process.
 
+mod crowd;
 mod fleet;
 mod footprint;
 mod full_node;
@@ -39,6 +40,7 @@ const IS_ROUND: &str = "GRAVEN_SERVICE_ROUND";
 
 #[derive(Debug, Clone, Copy)]
 enum Load {
+    Crowd,
     Fleet,
     Jobs,
     Refusals,
@@ -83,7 +85,7 @@ fn a_client_serves_loads_at_the_limits() {
 fn round(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let findings = Findings::with_panics();
-    let mut loads = [Load::Fleet, Load::Jobs, Load::Refusals, Load::FullNode, Load::Outage];
+    let mut loads = [Load::Crowd, Load::Fleet, Load::Jobs, Load::Refusals, Load::FullNode, Load::Outage];
     loads.shuffle(&mut rng);
 
     for load in loads {
@@ -100,6 +102,7 @@ fn round(seed: u64) {
         let began = Instant::now();
         runtime.block_on(async {
             match load {
+                Load::Crowd => crowd::run(&mut stage).await,
                 Load::Fleet => fleet::run(&mut stage).await,
                 Load::Jobs => jobs::run(&mut stage).await,
                 Load::Refusals => refusals::run(&mut stage).await,
