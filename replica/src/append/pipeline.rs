@@ -6,7 +6,9 @@
 //!
 //! 1. **Spacing.** While an entry is in flight, the next one follows after an eighth of the commit
 //!    time, and not before [`SPACING_MIN_US`]. Requests that arrive meanwhile share that entry,
-//!    because each entry costs every node a sync, thread switches and packets.
+//!    because each entry costs every node a sync, thread switches and packets. An entry does not
+//!    wait if it has more bytes than are in flight. Each such entry at least doubles those bytes,
+//!    so there are few of them.
 //! 2. **Window.** The bytes in flight are limited to what the cluster commits in two commit times.
 //!    Fewer would leave links and disks idle. More would only queue, and delay the next append of
 //!    every other client.
@@ -83,10 +85,10 @@ impl Pipeline {
         }
     }
 
-    /// The earliest time at which the next entry may be proposed; `None` if there is no need to
-    /// wait.
-    pub(crate) fn next_entry_at(&self) -> Option<Tick> {
-        self.next_entry_at
+    /// The earliest time at which an entry of `bytes` bytes may be proposed; `None` if there is no
+    /// need to wait.
+    pub(crate) fn next_entry_at(&self, bytes: usize) -> Option<Tick> {
+        self.next_entry_at.filter(|_| bytes <= self.bytes)
     }
 
     /// The number of bytes in flight at which the leader stops proposing.
@@ -187,18 +189,18 @@ mod tests {
     fn an_entry_waits_for_an_eighth_of_the_commit_time_or_for_an_empty_pipeline() {
         let mut pipeline = Pipeline::default();
         pipeline.on_proposal(Tick(0), Index(1), 100);
-        assert_eq!(pipeline.next_entry_at(), Some(Tick(SPACING_MIN_US)));
+        assert_eq!(pipeline.next_entry_at(100), Some(Tick(SPACING_MIN_US)));
 
         pipeline.advance(Tick(80_000), Index(1));
         pipeline.on_proposal(Tick(80_000), Index(2), 100);
         pipeline.advance(Tick(89_999), Index(1));
-        assert_eq!(pipeline.next_entry_at(), Some(Tick(90_000)));
+        assert_eq!(pipeline.next_entry_at(100), Some(Tick(90_000)));
         pipeline.advance(Tick(90_000), Index(1));
-        assert_eq!(pipeline.next_entry_at(), None);
+        assert_eq!(pipeline.next_entry_at(100), None);
 
         pipeline.on_proposal(Tick(90_000), Index(3), 100);
         pipeline.advance(Tick(90_001), Index(3));
-        assert_eq!(pipeline.next_entry_at(), None);
+        assert_eq!(pipeline.next_entry_at(100), None);
     }
 
     #[test]

@@ -88,7 +88,10 @@ impl ProposalQueue {
     /// The time at which the queued requests stop waiting for more; `None` if they do not wait.
     pub(crate) fn deadline(&self) -> Option<Tick> {
         // If the queued appends already fill a log entry, waiting for more appends gains nothing.
-        self.pipeline.next_entry_at().filter(|_| self.len() > 0 && self.queue.bytes() < FRAME_BYTES)
+        if self.len() == 0 || self.queue.bytes() >= FRAME_BYTES {
+            return None;
+        }
+        self.pipeline.next_entry_at(self.queue.bytes())
     }
 
     /// Whether a request is queued, and [may be proposed](ProposalQueue::may_propose).
@@ -155,6 +158,56 @@ mod tests {
 
     use super::*;
     use crate::testing::{START, TestNode};
+
+    /// Queues one small append for each caller, at the same time. Returns the number of records in
+    /// each entry that the leader has written so far.
+    fn arrive(node: &mut TestNode, callers: u64) -> Vec<u32> {
+        for caller in 0..callers {
+            let mut builder = GroupBuilder::new();
+            builder.push(b"", &[1; 64]).expect("small");
+            node.replica.append(RequestId(caller), builder.finish(GroupHeaderSpec::default()));
+        }
+        node.replica.flush(node.now);
+        node.settle();
+        node.written.iter().filter(|entry| entry.kind == Kind::Records).map(|entry| entry.count).collect()
+    }
+
+    /// A leader whose followers never answer, so that all its entries stay in flight.
+    fn leader_without_commits() -> TestNode {
+        let mut node = TestNode::start(&SimDisk::new(1), 3, START);
+        node.pass(2);
+        node
+    }
+
+    #[test]
+    fn callers_that_arrive_just_after_the_first_share_the_second_entry_at_once() {
+        let mut node = leader_without_commits();
+        assert_eq!(arrive(&mut node, 1), [1]);
+
+        node.now.tick = node.now.tick.after(10);
+        assert_eq!(arrive(&mut node, 63), [1, 63]);
+    }
+
+    #[test]
+    fn an_entry_waits_for_the_spacing_behind_a_heavier_one() {
+        let mut node = leader_without_commits();
+        assert_eq!(arrive(&mut node, 40), [40]);
+        assert_eq!(arrive(&mut node, 24), [40]);
+
+        node.pass(1);
+        assert_eq!(arrive(&mut node, 0), [40, 24]);
+    }
+
+    #[test]
+    fn a_trickle_of_callers_makes_only_logarithmically_many_entries() {
+        let mut node = leader_without_commits();
+        for _ in 0..1024 {
+            arrive(&mut node, 1);
+        }
+
+        let entries = arrive(&mut node, 0);
+        assert!((8..=11).contains(&entries.len()), "{entries:?}");
+    }
 
     #[test]
     fn large_metadata_needs_its_feature_level_and_marks_its_entry() {
