@@ -55,7 +55,7 @@ struct Shared {
 }
 
 /// Identifies the named stream that an append goes to.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StreamMark {
     pub(super) id: u64,
     pub(super) name: Arc<str>,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_META_BYTES, RecordError};
+use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_META_BYTES, RecordError, RecordRef};
 use graven_protocol::record_meta::limited_bytes;
 use graven_protocol::{ErrorCode, Failure};
 
@@ -123,10 +123,18 @@ impl Batch {
     /// Copies the records out of an encoded append, so that they can be resent in another session.
     pub(crate) fn of_group(group: &Group) -> Batch {
         let mut batch = Batch::new();
-        for record in group.records() {
-            batch.push_deferring_error(record.meta(), record.payload());
-        }
+        batch.copy_from(group.records());
         batch
+    }
+
+    pub(crate) fn with_capacity(bytes: usize) -> Batch {
+        Batch { builder: GroupBuilder::with_capacity(bytes), ..Batch::default() }
+    }
+
+    pub(crate) fn copy_from<'a>(&mut self, records: impl Iterator<Item = RecordRef<'a>>) {
+        for record in records {
+            self.push_deferring_error(record.borrowed_meta(), record.borrowed_payload());
+        }
     }
 
     fn of_slice<T: AsRecord>(records: &[T]) -> Batch {

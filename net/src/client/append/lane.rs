@@ -4,7 +4,8 @@
 //! share another. An append lines up when its future is first polled. It enters the session's
 //! window at once if nothing is ahead of it, the window has room and the append stream is open.
 //! Otherwise the lane's task admits it later, whether or not its caller still polls. From then on
-//! it counts as sent. Before that, dropping its [`Ticket`] removes it.
+//! it counts as sent. Before that, dropping its [`Ticket`] removes it. Appends that have waited
+//! behind a full window are [merged](super::merged) when they are admitted.
 //!
 //! A node stores a session's appends in order, so a refusal makes the lane resend all appends
 //! behind the refused one. Two rules limit that cost:
@@ -78,6 +79,7 @@ pub(crate) struct Ticket {
     lanes: Arc<Lanes>,
     stream: Option<u64>,
     number: u64,
+    is_answered: bool,
 }
 
 /// What a lane's task does next.
@@ -132,7 +134,7 @@ impl Lanes {
             lane.backlog.push_admitted(number, call);
         } else {
             lane.backlog.push_waiting(number, call);
-            ticket = Some(Ticket { lanes: self.clone(), stream, number });
+            ticket = Some(Ticket { lanes: self.clone(), stream, number, is_answered: false });
         }
 
         self.wake(&mut state, id);
@@ -227,15 +229,22 @@ impl Lanes {
             _ if !self.pool.is_meta_allowed(&call.append.batch, call.append.conditions()) => Need::FeatureLevel,
             None => Need::Session { window: lane.window },
             Some(session) if !self.sessions.is_stream_open() => Need::Stream(session.clone()),
-            Some(session) => {
-                if !self.sessions.try_send(session, call) {
-                    return Step::AwaitRoom(session.clone());
-                }
-                lane.backlog.pop();
-                return Step::Continue;
-            }
+            Some(session) => return self.send_first(&mut lane.backlog, session),
         };
         Step::Obtain { need, first, since }
+    }
+
+    fn send_first(&self, backlog: &mut Backlog, session: &Arc<Session>) -> Step {
+        if self.sessions.try_send_merged(session, |room_bytes| backlog.pop_merged(room_bytes)) {
+            return Step::Continue;
+        }
+        if backlog.first().is_some_and(|(_, call)| self.sessions.try_send(session, call)) {
+            backlog.pop();
+            return Step::Continue;
+        }
+
+        backlog.on_full_window();
+        Step::AwaitRoom(session.clone())
     }
 
     async fn obtain(&self, id: LaneId, need: Need) -> Result<(), Failure> {
@@ -354,8 +363,19 @@ impl State {
     }
 }
 
+impl Ticket {
+    /// Notes that there is nothing to withdraw, which saves taking the lock of all lanes.
+    pub(super) fn on_answer(&mut self) {
+        self.is_answered = true;
+    }
+}
+
 impl Drop for Ticket {
     fn drop(&mut self) {
+        if self.is_answered {
+            return;
+        }
+
         let mut state = lock(&self.lanes.state);
         let id = state.lane_of(self.stream);
         if let Some(lane) = state.lanes.get_mut(&id) {

@@ -4,6 +4,7 @@ pub(crate) mod appender;
 pub(crate) mod batch;
 pub(crate) mod conditional;
 pub(crate) mod lane;
+pub(crate) mod merged;
 pub(crate) mod scheduled;
 pub(crate) mod session;
 pub(crate) mod sessions;
@@ -13,6 +14,7 @@ pub(crate) mod topic_writer;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use graven_frame::GroupHeader;
 use graven_protocol::append::Ack;
 use graven_protocol::record_meta::{LARGE_META_LEVEL, check_large_meta};
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
@@ -21,7 +23,8 @@ use tokio::time::Instant;
 
 use self::batch::{Batch, IntoBatch};
 use self::lane::Ticket;
-use self::session::{Conditions, Waiter};
+use self::merged::Merged;
+use self::session::Conditions;
 use super::calls::progress;
 use super::calls::runtime::vanished;
 use super::connection::pool::ConnectionPool;
@@ -58,6 +61,12 @@ pub(crate) struct Append {
 }
 
 impl Append {
+    /// An append whose records were already encoded under `header`. They have their stream's
+    /// header, and `fence` identifies that stream.
+    fn resent(batch: Batch, header: &GroupHeader) -> Append {
+        Append { batch, options: AppendOptions { expect: header.expected_offset, fence: header.fence }, stream: None }
+    }
+
     pub(crate) fn conditions(&self) -> Conditions<'_> {
         Conditions::of(self.options, self.stream.as_ref())
     }
@@ -74,8 +83,8 @@ pub(crate) struct Call {
 
 impl Call {
     pub(crate) fn new(append: Append) -> (Call, Answer) {
-        let (waiter, receiver) = oneshot::channel();
-        (Call { append, waiter: Some(waiter), since: progress() }, Answer { receiver, _ticket: None })
+        let (sender, receiver) = oneshot::channel();
+        (Call { append, waiter: Some(Waiter::One(sender)), since: progress() }, Answer { receiver, ticket: None })
     }
 
     /// The `fence` field that identifies the stream of an unconditional append; `None` for the log.
@@ -85,7 +94,24 @@ impl Call {
 
     pub(crate) fn fail(self, failure: Failure) {
         if let Some(waiter) = self.waiter {
-            let _ = waiter.send(Err(failure));
+            waiter.send(Err(failure));
+        }
+    }
+}
+
+/// Where the answer to an append goes.
+#[derive(Debug)]
+pub(crate) enum Waiter {
+    One(oneshot::Sender<Result<Ack, Failure>>),
+    Merged(Box<Merged>),
+}
+
+impl Waiter {
+    pub(crate) fn send(self, answer: Result<Ack, Failure>) {
+        match self {
+            // The send fails only if the call was cancelled.
+            Waiter::One(sender) => drop(sender.send(answer)),
+            Waiter::Merged(merged) => merged.answer(&answer),
         }
     }
 }
@@ -94,7 +120,7 @@ impl Call {
 #[derive(Debug)]
 pub(crate) struct Answer {
     receiver: oneshot::Receiver<Result<Ack, Failure>>,
-    _ticket: Option<Ticket>,
+    ticket: Option<Ticket>,
 }
 
 impl Client {
@@ -152,11 +178,14 @@ impl Inner {
     /// Lines up an unconditional append.
     pub(super) fn submit(&self, append: Append) -> Result<Answer, Failure> {
         let (call, answer) = Call::new(append);
-        Ok(Answer { _ticket: self.lanes.submit(call)?, ..answer })
+        Ok(Answer { ticket: self.lanes.submit(call)?, ..answer })
     }
 
     pub(super) async fn acknowledged(&self, mut answer: Answer) -> Result<Ack, Failure> {
         let received = self.pool.runtime.result_of(&mut answer.receiver).await?;
+        if let Some(ticket) = &mut answer.ticket {
+            ticket.on_answer();
+        }
         received.unwrap_or_else(|_| Err(vanished(Outcome::Unknown)))
     }
 }

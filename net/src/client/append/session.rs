@@ -24,12 +24,12 @@ use std::time::Duration;
 use graven_frame::{Group, GroupHeaderSpec};
 use graven_protocol::append::{Ack, Rejection, encode_prefix};
 use graven_protocol::{ErrorCode, Failure, LeaderView, Outcome};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub(crate) use self::separate_calls::Leftovers;
 use self::separate_calls::Loan;
-use super::Call;
+use super::Waiter;
 use super::batch::Batch;
 use crate::client::AppendOptions;
 use crate::client::calls;
@@ -184,8 +184,6 @@ fn is_definite(rejection: &Rejection) -> bool {
     }
 }
 
-pub(crate) type Waiter = oneshot::Sender<Result<Ack, Failure>>;
-
 #[derive(Debug)]
 struct InFlight {
     group: Group,
@@ -293,19 +291,6 @@ impl Session {
             }
             self.room_changed().await;
         }
-    }
-
-    /// Like [`Session::push`], for a call that has a waiter. Returns `None` instead of waiting or
-    /// failing.
-    pub(crate) fn try_push_call(&self, call: &mut Call) -> Option<bool> {
-        let mut state = lock(&self.state);
-        let Call { append, waiter, since } = call;
-        if state.finished || state.closed_by().is_some() || !state.has_room(&append.batch, self.window_bytes) {
-            return None;
-        }
-
-        let conditions = Conditions::of(append.options, append.stream.as_ref());
-        Some(state.enqueue(&mut append.batch, conditions, waiter.take(), *since))
     }
 
     /// Resolves when there may be room for another batch, or the session has ended.
@@ -417,7 +402,7 @@ impl Session {
 
         let displaced = state.loan.as_mut().map(|loan| std::mem::take(&mut loan.displaced));
         for waiter in displaced.into_iter().flatten().filter_map(|flight| flight.waiter) {
-            let _ = waiter.send(Err(refused_after(&failure)));
+            waiter.send(Err(refused_after(&failure)));
         }
 
         state.fail(0, failure);
@@ -728,8 +713,7 @@ impl State {
             self.window = WINDOW_GROUPS.min(self.window + 1);
 
             match flight.waiter {
-                // The send fails only if the `append` call was cancelled.
-                Some(waiter) => drop(waiter.send(Ok(ack))),
+                Some(waiter) => waiter.send(Ok(ack)),
                 None => {
                     if self.acks.len() >= UNREAD_ACKS && self.unread == Unread::DropOldest {
                         self.acks.pop_front();
@@ -755,7 +739,7 @@ impl State {
             };
             if let Some(waiter) = flight.waiter {
                 let lost = || Failure { outcome, ..failure.clone() };
-                drop(waiter.send(flight.ack.ok_or_else(lost)));
+                waiter.send(flight.ack.ok_or_else(lost));
             }
         }
 

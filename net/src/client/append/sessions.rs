@@ -111,6 +111,15 @@ impl Sessions {
         true
     }
 
+    /// Like [`Sessions::try_send`], for the result of `merge`: see [`Session::try_push_merged`].
+    pub(crate) fn try_send_merged(&self, session: &Arc<Session>, merge: impl FnOnce(usize) -> Option<Call>) -> bool {
+        let Some(must_announce) = session.try_push_merged(merge) else { return false };
+        if must_announce {
+            self.announce(session);
+        }
+        true
+    }
+
     /// Queues a session that has unsent appends, and wakes both the sending task and the task that
     /// checks timeouts.
     pub(crate) fn announce(&self, session: &Arc<Session>) {

@@ -6,10 +6,9 @@
 use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::time::Instant;
 
-use super::{InFlight, Session, State};
-use crate::client::AppendOptions;
+use super::{Conditions, InFlight, Session, State, WINDOW_GROUPS};
 use crate::client::append::batch::Batch;
-use crate::client::append::{Append, Call};
+use crate::client::append::{Append, Call, Waiter};
 use crate::client::session_pool::IdleSession;
 use crate::lock::lock;
 
@@ -49,6 +48,27 @@ impl Session {
         session
     }
 
+    /// Like [`Session::push`], for a call that has a waiter. Returns `None` instead of waiting or
+    /// failing.
+    pub(crate) fn try_push_call(&self, call: &mut Call) -> Option<bool> {
+        let mut state = lock(&self.state);
+        let has_room = state.takes_calls() && state.has_room(&call.append.batch, self.window_bytes);
+        has_room.then(|| state.enqueue_call(call))
+    }
+
+    /// Like [`Session::try_push_call`], for a merged append. `merge` gets the number of bytes that
+    /// the window has room for. A window that a refusal has shrunk takes no merged append, because
+    /// another refusal would make the client resend too many calls.
+    pub(crate) fn try_push_merged(&self, merge: impl FnOnce(usize) -> Option<Call>) -> Option<bool> {
+        let mut state = lock(&self.state);
+        if !state.takes_calls() || state.window < WINDOW_GROUPS || state.in_flight.len() >= WINDOW_GROUPS {
+            return None;
+        }
+
+        let mut call = merge(self.window_bytes.saturating_sub(state.bytes))?;
+        Some(state.enqueue_call(&mut call))
+    }
+
     /// Takes the calls that must be sent again. Only after the session has [ended](Session::ended).
     pub(crate) fn take_leftovers(&self) -> Leftovers {
         let mut state = lock(&self.state);
@@ -57,7 +77,7 @@ impl Session {
             None => (Vec::new(), None),
         };
 
-        let calls = displaced.into_iter().map(InFlight::into_call).collect();
+        let calls = displaced.into_iter().flat_map(InFlight::into_calls).collect();
         Leftovers { calls, refused_stream, window: state.window, progress: state.progress }
     }
 
@@ -81,8 +101,19 @@ impl Session {
 }
 
 impl State {
+    fn takes_calls(&self) -> bool {
+        !self.finished && self.closed_by().is_none()
+    }
+
+    fn enqueue_call(&mut self, call: &mut Call) -> bool {
+        let Call { append, waiter, since } = call;
+        let conditions = Conditions::of(append.options, append.stream.as_ref());
+        self.enqueue(&mut append.batch, conditions, waiter.take(), *since)
+    }
+
     /// Ends the session after a definite refusal of its oldest append. None of the others is
-    /// stored, because a node stores a session's appends in order.
+    /// stored, because a node stores a session's appends in order. A merged append is handed back
+    /// too, unless the refusal holds for each of its calls.
     pub(super) fn refuse_first(&mut self, failure: Failure) {
         let Some(first) = self.in_flight.front().map(|flight| *flight.group.header()) else { return };
         let concerns_stream = matches!(failure.code, ErrorCode::NotFound | ErrorCode::Closed | ErrorCode::Forbidden);
@@ -91,7 +122,8 @@ impl State {
 
         let is_refused = |flight: &InFlight| {
             let header = flight.group.header();
-            concerns_all || header.sequence == first.sequence || (concerns_stream && header.fence == first.fence)
+            let is_cause = header.sequence == first.sequence && !flight.is_merged();
+            is_cause || concerns_all || (concerns_stream && header.fence == first.fence)
         };
         let (refused, displaced): (Vec<_>, Vec<_>) = self.in_flight.drain(..).partition(is_refused);
         self.window = self.window.saturating_sub(displaced.len().div_ceil(2)).max(1);
@@ -128,15 +160,15 @@ impl State {
             let answer = match (flight.ack, refusal) {
                 (Some(ack), _) => Ok(ack),
                 _ if flight.may_have_arrived() => Err(sent.clone()),
-                (None, Some(refusal)) => Err(refusal.failure),
-                _ if position == 0 => Err(unsent.clone()),
+                (None, Some(refusal)) if !flight.is_merged() => Err(refusal.failure),
+                _ if position == 0 && !flight.is_merged() => Err(unsent.clone()),
                 _ => {
                     displaced.push(flight);
                     continue;
                 }
             };
             if let Some(waiter) = flight.waiter {
-                let _ = waiter.send(answer);
+                waiter.send(answer);
             }
         }
 
@@ -146,11 +178,16 @@ impl State {
 }
 
 impl InFlight {
-    fn into_call(self) -> Call {
-        // The records already have their stream's header, and `fence` identifies that stream.
-        let header = self.group.header();
-        let options = AppendOptions { expect: header.expected_offset, fence: header.fence };
-        let append = Append { batch: Batch::of_group(&self.group), options, stream: None };
-        Call { append, waiter: self.waiter, since: self.since }
+    fn is_merged(&self) -> bool {
+        matches!(self.waiter, Some(Waiter::Merged(_)))
+    }
+
+    fn into_calls(self) -> Vec<Call> {
+        if let Some(Waiter::Merged(merged)) = self.waiter {
+            return merged.split(&self.group);
+        }
+
+        let append = Append::resent(Batch::of_group(&self.group), self.group.header());
+        vec![Call { append, waiter: self.waiter, since: self.since }]
     }
 }

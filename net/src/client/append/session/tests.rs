@@ -1,7 +1,9 @@
 //! Tests of one session against the answers of a node.
 
+use tokio::sync::oneshot;
+
 use super::*;
-use crate::client::append::{Answer, Append};
+use crate::client::append::{Answer, Append, Call, merged};
 use crate::client::session_pool::IdleSession;
 
 async fn session_with(groups: usize) -> Session {
@@ -151,4 +153,61 @@ fn an_unsent_append_outlasts_the_timeout_of_an_older_one() {
     let leftovers = session.take_leftovers();
     assert_eq!(leftovers.calls.len(), 1);
     assert_eq!(young.receiver.try_recv(), Err(oneshot::error::TryRecvError::Empty));
+}
+
+/// Adds one merged append of three calls, with one, two and three records.
+fn merged_calls(session: &Session, stream: Option<&StreamMark>) -> Vec<Answer> {
+    let (calls, answers) = (1..=3)
+        .map(|records| {
+            let batch = (0..records).map(|_| records.to_string()).collect();
+            Call::new(Append { batch, options: AppendOptions::default(), stream: stream.cloned() })
+        })
+        .unzip();
+    session.try_push_merged(|_| merged::merge(calls)).expect("room");
+    answers
+}
+
+#[test]
+fn merged_calls_get_their_own_offsets() {
+    let session = borrowed();
+    let answers = merged_calls(&session, None);
+    send(&session);
+    session.on_answer(5, Ok(Ack { last: 15, records: 6, ..ack(10) }));
+
+    let acks = answers.into_iter().map(|mut answer| answer.receiver.try_recv().unwrap().unwrap());
+    let offsets: Vec<_> = acks.map(|ack| (ack.first, ack.last, ack.records)).collect();
+    assert_eq!(offsets, [(10, 10, 1), (11, 12, 2), (13, 15, 3)]);
+}
+
+#[test]
+fn a_refused_merged_append_is_sent_again_as_its_calls_would_have_been() {
+    let stream = StreamMark { id: 3, name: "orders".into() };
+    let session = borrowed();
+    let mut answers = merged_calls(&session, Some(&stream));
+    send(&session);
+    session.on_answer(5, Err(Rejection::Failed(malformed())));
+    assert!(answers.iter_mut().all(|answer| answer.receiver.try_recv() == Err(oneshot::error::TryRecvError::Empty)));
+
+    let next = borrowed();
+    for mut call in session.take_leftovers().calls {
+        next.try_push_call(&mut call).expect("room");
+    }
+
+    let state = lock(&next.state);
+    assert_eq!(state.in_flight.len(), 3);
+    for (records, InFlight { group, .. }) in (1..).zip(&state.in_flight) {
+        assert_eq!((group.header().count, group.header().fence), (records, Some(stream.fence_field())));
+        assert_eq!(group.first_record().meta(), stream.head(None));
+        assert!(group.records().all(|record| record.payload() == records.to_string()));
+    }
+}
+
+#[test]
+fn an_unsent_merged_append_leaves_each_timeout_to_its_call() {
+    let session = borrowed();
+    let timeout = Duration::from_secs(10);
+    let _answers = merged_calls(&session, None);
+
+    session.expire(Instant::now() + timeout, timeout, String::new);
+    assert_eq!(session.take_leftovers().calls.len(), 3);
 }
