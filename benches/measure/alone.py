@@ -2,9 +2,9 @@
 
 Each limit is measured under the load of its row:
 
-- For appends it is the floor (`graven bench floor`): the same calls through QUIC and three logs,
-  without Raft. The floor has no sessions, one connection, and one answer for many appends. So it
-  is no limit for 64 separate callers, whose row has none.
+- For appends it is the floor (`graven bench floor`): the same calls through the same transports
+  and three logs, without Raft. The floor has no sessions, one connection, and one answer for many
+  appends. So it is no limit for 64 separate callers, whose row has none.
 - For a subscriber it is QUIC alone, and for a fail-over the election timeout.
 - For a follower it is the slower of QUIC and writing a new file. For the row with a load, both are
   measured while two nodes carry that load.

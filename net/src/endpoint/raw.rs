@@ -2,7 +2,10 @@
 //!
 //! The dialling side asks the listener to echo messages, to discard bytes or to generate them. The
 //! measured speed is an upper bound for graven's own protocols. Benchmarks that process the bytes
-//! themselves get a stream from [`RawConnection::open`] and [`RawListener::accept`].
+//! themselves get a stream from [`RawConnection::open`] and [`RawListener::accept`]. [`tcp`] has
+//! such streams over the transport of a client's appends.
+
+pub mod tcp;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,6 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 
+use crate::framing::append_io::{StreamReader as _, StreamWriter as _, TcpReader, TcpWriter};
 use crate::tls::{TlsIdentity, server_name};
 use crate::transport::{self, Mtu, Profile, WRITE_CHUNK_BYTES};
 
@@ -119,16 +123,22 @@ impl RawListener {
     pub async fn accept(&self) -> io::Result<(RawSender, RawReceiver)> {
         let incoming = self.endpoint.accept().await.ok_or(io::ErrorKind::ConnectionAborted)?;
         let (send, recv) = incoming.await?.accept_bi().await?;
-        Ok((RawSender(send), RawReceiver(recv)))
+        Ok((RawSender(Writer::Quic(send)), RawReceiver(Reader::Quic(recv))))
     }
 }
 
-/// The sending half of a benchmark's QUIC stream. It adds no framing to the bytes.
+/// The sending half of a benchmark's stream. It adds no framing to the bytes.
 #[derive(Debug)]
-pub struct RawSender(SendStream);
+pub struct RawSender(Writer);
+
+#[derive(Debug)]
+enum Writer {
+    Quic(SendStream),
+    Tcp(TcpWriter),
+}
 
 impl RawSender {
-    /// Sends `chunks` without copying them. Waits while QUIC's flow-control window is full.
+    /// Sends `chunks`, over QUIC without copying them. Waits while the flow-control window is full.
     ///
     /// # Errors
     /// The connection is lost.
@@ -136,13 +146,22 @@ impl RawSender {
     /// # Cancel safety
     /// Not cancel-safe: if the future is dropped, some of the bytes may have been sent.
     pub async fn send(&mut self, chunks: &mut [Bytes]) -> io::Result<()> {
-        Ok(self.0.write_all_chunks(chunks).await?)
+        match &mut self.0 {
+            Writer::Quic(stream) => Ok(stream.write_all_chunks(chunks).await?),
+            Writer::Tcp(stream) => stream.write(chunks).await.then_some(()).ok_or(io::ErrorKind::BrokenPipe.into()),
+        }
     }
 }
 
-/// The receiving half of a benchmark's QUIC stream. It returns quinn's chunks without copying them.
+/// The receiving half of a benchmark's stream. It returns quinn's chunks without copying them.
 #[derive(Debug)]
-pub struct RawReceiver(RecvStream);
+pub struct RawReceiver(Reader);
+
+#[derive(Debug)]
+enum Reader {
+    Quic(RecvStream),
+    Tcp(TcpReader),
+}
 
 impl RawReceiver {
     /// Waits for the next chunks. Returns an empty list at the end of the stream.
@@ -154,7 +173,10 @@ impl RawReceiver {
     /// Dropping the future loses nothing.
     pub async fn receive(&mut self) -> io::Result<Vec<Bytes>> {
         let mut chunks: [Bytes; 32] = std::array::from_fn(|_| Bytes::new());
-        let read = self.0.read_chunks(&mut chunks).await?.unwrap_or_default();
+        let read = match &mut self.0 {
+            Reader::Quic(stream) => stream.read_chunks(&mut chunks).await?.unwrap_or_default(),
+            Reader::Tcp(stream) => stream.read(&mut chunks).await,
+        };
         Ok(chunks.into_iter().take(read).collect())
     }
 }
@@ -250,7 +272,7 @@ impl RawConnection {
     /// Dropping the future opens no stream.
     pub async fn open(&self) -> io::Result<(RawSender, RawReceiver)> {
         let (send, recv) = self.connection.open_bi().await?;
-        Ok((RawSender(send), RawReceiver(recv)))
+        Ok((RawSender(Writer::Quic(send)), RawReceiver(Reader::Quic(recv))))
     }
 
     async fn ask(&self, what: u8, count: u64) -> io::Result<(SendStream, RecvStream)> {

@@ -1,8 +1,8 @@
 //! `graven bench floor`: the minimum cost of an append on this machine.
 //!
-//! The bytes take the same path as in `graven bench append`: over QUIC to a leader, from there to
-//! two followers, and into three logs. But no node runs Raft. This process is the client, and each
-//! node is a worker process ([`node`]).
+//! The bytes take the same path as in `graven bench append`: over TCP to a leader, from there over
+//! QUIC to two followers, and into three logs. But no node runs Raft. This process is the client,
+//! and each node is a worker process ([`node`]).
 
 mod node;
 
@@ -17,9 +17,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
-use graven_net::raw::{Lane, RawConnection, RawReceiver, RawSender, RawSettings};
-use graven_net::tls::TlsIdentity;
-use graven_net::transport::{Mtu, WRITE_CHUNK_BYTES};
+use graven_net::raw::{RawReceiver, RawSender, tcp};
+use graven_net::transport::WRITE_CHUNK_BYTES;
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -32,10 +31,10 @@ use crate::error::{CliResult, Failure};
 use crate::scratch::Scratch;
 use crate::{Global, out};
 
-/// Measure the least cost of an append: the same bytes over QUIC into three logs, without Raft
+/// Measure the least cost of an append: the same bytes over the same transports into three logs, without Raft
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench floor --size 256 --batch 16, to compare with graven bench append --dev --size 256 --batch 16\n\nThe records go over QUIC to one process, and from there to two others, with graven's settings and certificates. Each process writes them to a log like that of a node, with one sync for all that arrived meanwhile. A call is complete when two of the three processes have synced it."
+    after_help = "Example: graven bench floor --size 256 --batch 16, to compare with graven bench append --dev --size 256 --batch 16\n\nThe records go over TCP to one process, and from there over QUIC to two others, with graven's settings and certificates. Each process writes them to a log like that of a node, with one sync for all that arrived meanwhile. A call is complete when two of the three processes have synced it."
 )]
 pub(super) struct Floor {
     #[command(flatten)]
@@ -83,8 +82,7 @@ impl Floor {
         let tls = create_identity(dir)?;
         self.start_nodes(nodes, dir, call.len()).await?;
         let port = nodes.last().map_or(0, |node| node.port);
-        let connection = dial(port, Lane::Client, &tls).await?;
-        let (sender, receiver) = connection.open().await.map_err(Failure::internal)?;
+        let (sender, receiver) = tcp::dial(loopback(port), NAME, &tls).await.map_err(Failure::internal)?;
         self.append(&call, sender, receiver).await
     }
 
@@ -149,18 +147,11 @@ impl Floor {
     }
 }
 
-/// The QUIC settings of the benchmark's connections. The flow-control window is the same as between
-/// real nodes.
-fn settings(lane: Lane) -> RawSettings {
-    RawSettings { lane, mtu: Mtu::Auto, window_bytes: graven_net::peer::WINDOW_BYTES }
+fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-async fn dial(port: u16, lane: Lane, tls: &TlsIdentity) -> CliResult<RawConnection> {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    RawConnection::dial(address, NAME, settings(lane), tls).await.map_err(Failure::internal)
-}
-
-/// The unacknowledged writes to the QUIC stream.
+/// The unacknowledged writes to the leader.
 type Sent = RefCell<VecDeque<SentWrite>>;
 
 #[derive(Clone, Copy)]

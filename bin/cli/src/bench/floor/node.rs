@@ -2,6 +2,8 @@
 //! appends to its log, forwards them to its followers, and reports how many appends a majority has
 //! synced.
 
+use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
@@ -11,8 +13,10 @@ use bytes::Bytes;
 use clap::Args;
 use graven_frame::{Body, Frame, MAX_BODY_BYTES};
 use graven_net::peer::WINDOW_BYTES;
-use graven_net::raw::{Lane, RawListener};
+use graven_net::raw::tcp::RawTcpListener;
+use graven_net::raw::{Lane, RawConnection, RawListener, RawReceiver, RawSender, RawSettings};
 use graven_net::tls::TlsIdentity;
+use graven_net::transport::Mtu;
 use graven_node::internals::log_thread;
 use graven_node::internals::log_thread::{LogInput, LogMeasures, LogReport};
 use graven_raft::Index;
@@ -21,8 +25,8 @@ use graven_wal::{LogBase, Options, RealDisk, Wal};
 use tokio::sync::{mpsc, watch};
 
 use super::super::log::{create_log, records_after};
-use super::super::worker::{load_identity, stdin_closed};
-use super::{dial, receive, settings};
+use super::super::worker::{NAME, load_identity, stdin_closed};
+use super::{loopback, receive};
 use crate::context::block_on_this_thread;
 use crate::error::{CliResult, Failure};
 use crate::{Global, out};
@@ -54,6 +58,8 @@ type Synced = watch::Sender<Vec<u64>>;
 const BEHIND_BYTES: u64 = 64 << 20;
 /// Capacity of the channels to and from the log thread. The thread is given one write at a time.
 const JOBS: usize = 1;
+/// The QUIC settings of real nodes.
+const BETWEEN_NODES: RawSettings = RawSettings { lane: Lane::Peer, mtu: Mtu::Auto, window_bytes: WINDOW_BYTES };
 
 impl FloorNode {
     /// Serves until the client disconnects or the parent process ends.
@@ -87,9 +93,6 @@ async fn serve(
     reports: mpsc::Receiver<LogReport>,
 ) -> CliResult {
     let tls = load_identity(&node.dir)?;
-    let lane = if node.follower.is_empty() { Lane::Peer } else { Lane::Client };
-    let listener = RawListener::bind(settings(lane), &tls).map_err(Failure::internal)?;
-
     let synced = Synced::new(vec![0; 1 + node.follower.len()]);
     let (own, own_end) = mpsc::unbounded_channel();
     let mut queues = vec![own];
@@ -100,8 +103,7 @@ async fn serve(
         forwarding.push(forward(node, *port, &tls, end, &synced, at));
     }
 
-    out::print(&format!("{}\n", listener.address().map_err(Failure::internal)?.port()))?;
-    let (mut answers, mut calls) = listener.accept().await.map_err(Failure::internal)?;
+    let (mut answers, mut calls) = accept(node, &tls).await?;
 
     let take_in = async {
         let mut seen = synced.subscribe();
@@ -143,6 +145,23 @@ async fn serve(
     }
 }
 
+/// Prints this node's port, and accepts one connection: the leader's over QUIC, or the client's
+/// over TCP.
+async fn accept(node: &FloorNode, tls: &TlsIdentity) -> CliResult<(RawSender, RawReceiver)> {
+    let announce =
+        |address: io::Result<SocketAddr>| out::print(&format!("{}\n", address.map_err(Failure::internal)?.port()));
+
+    if node.follower.is_empty() {
+        let listener = RawListener::bind(BETWEEN_NODES, tls).map_err(Failure::internal)?;
+        announce(listener.address())?;
+        listener.accept().await.map_err(Failure::internal)
+    } else {
+        let listener = RawTcpListener::bind(tls).await.map_err(Failure::internal)?;
+        announce(listener.address())?;
+        listener.accept().await.map_err(Failure::internal)
+    }
+}
+
 /// The highest count of synced appends that a majority of the nodes has reached.
 fn majority(synced: &[u64]) -> u64 {
     let mut sorted = synced.to_vec();
@@ -160,7 +179,7 @@ async fn forward(
     synced: &Synced,
     at: usize,
 ) -> CliResult {
-    let connection = dial(port, Lane::Peer, tls).await?;
+    let connection = RawConnection::dial(loopback(port), NAME, BETWEEN_NODES, tls).await.map_err(Failure::internal)?;
     let (mut sender, receiver) = connection.open().await.map_err(Failure::internal)?;
 
     let send = async {

@@ -66,7 +66,7 @@ const ARRIVAL: Limit =
     Limit::Measured("the acknowledgement of a lone append without Raft and without subscribers", ONE_APPEND, p50);
 const ARRIVAL_P99: Limit = Limit::Measured("the same of p99", ONE_APPEND, |found| number(found, "/p99_us"));
 
-const FLOOR: &str = "the same bytes through QUIC and three logs, without Raft";
+const FLOOR: &str = "the same bytes through TCP, QUIC and three logs, without Raft";
 
 /// All rows of the report, in display order. Records have 256 bytes unless the row says otherwise.
 pub(super) const ROWS: &[Row] = &[
