@@ -8,6 +8,7 @@
 //! The modules that this module imports must not import this module in turn, so that there are no
 //! dependency cycles.
 
+pub(crate) mod applied_mark;
 pub(crate) mod archive_state;
 mod disk_shares;
 pub(crate) mod known_streams;

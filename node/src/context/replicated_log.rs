@@ -10,6 +10,7 @@ use graven_replica::View;
 use graven_replica::membership::Members;
 use tokio::sync::{Semaphore, mpsc, watch};
 
+use super::applied_mark::AppliedMark;
 use super::local_node::LocalNode;
 use super::peer_status::PeerStatus;
 use super::readers::Readers;
@@ -31,6 +32,7 @@ pub(crate) struct ReplicatedLog {
     /// restore or recovery, because those may reuse offsets.
     pub(crate) history: watch::Receiver<u64>,
     pub(crate) readers: Arc<Readers>,
+    pub(crate) applied: Arc<AppliedMark>,
     /// Cached result of the check that this node has every acknowledged append.
     pub(crate) up_to_date: LastAnswer<(), Result<(), Failure>>,
     pub(crate) peer_status: Arc<PeerStatus>,

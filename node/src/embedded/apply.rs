@@ -12,7 +12,6 @@ use std::time::Duration;
 use graven_frame::{Frame, FrameError};
 use graven_net::client::Record;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
-use graven_raft::Index;
 use graven_replica::LogOffset;
 use graven_snapshot::body::{self, BodyReader};
 use graven_wal::RealDisk;
@@ -62,8 +61,6 @@ struct MachineThread<'a, M: StateMachine> {
     channels: Channels<M>,
     feed: NodeFeed,
     next: LogOffset,
-    /// The highest log index that the replica knows to be applied.
-    reported: Index,
     queries: BTreeMap<LogOffset, Vec<Query<M>>>,
     copier: Copier,
     out: Vec<M::Response>,
@@ -170,7 +167,6 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             channels,
             feed,
             next,
-            reported: Index::ZERO,
             queries: BTreeMap::new(),
             copier: Copier::default(),
             out: Vec::new(),
@@ -286,12 +282,19 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         }
     }
 
-    /// Tells the replica how far the state machine has applied the log. If the protocol thread's
-    /// queue is full, the next call tries again.
-    fn report(&mut self) {
+    /// Tells the replica how far the state machine has applied the log.
+    fn report(&self) {
+        let log = &self.context.log;
         let passed = self.feed.passed();
-        if passed > self.reported && self.context.log.inputs.try_send(Input::Applied(passed)).is_ok() {
-            self.reported = passed;
+        if passed <= log.applied.index() {
+            return;
+        }
+        log.applied.advance(passed);
+
+        // Only an election is urgent enough to wake the protocol thread. If its queue is full, it
+        // is awake already.
+        if log.view.borrow().leader.is_none() {
+            let _ = log.inputs.try_send(Input::Applied);
         }
     }
 

@@ -6,7 +6,6 @@ use std::time::Instant;
 use graven_frame::{Frame, Group};
 use graven_net::byte_budget::Charge;
 use graven_net::server::AppendReply;
-use graven_raft::Index;
 use graven_replica::append::sessions::Placed;
 use graven_replica::background::Done;
 use graven_replica::features::archive::holders::ArchiveReport;
@@ -67,8 +66,8 @@ pub(crate) enum Input {
     /// Whether the log has known damage.
     Damaged(bool),
 
-    /// The state machine has applied the log up to this index.
-    Applied(Index),
+    /// The state machine has advanced its [mark](crate::context::applied_mark).
+    Applied,
     /// Log entries that were read from disk in order to send them to a lagging follower.
     Loaded {
         /// Identifies the read that the replica has requested.
@@ -97,7 +96,7 @@ impl Input {
             Input::Bucket(_) => "news of the bucket",
             Input::CheckpointFetched { .. } => "news of a checkpoint",
             Input::Compared(_) | Input::Damaged(_) | Input::FileLost(_) => "news of damage",
-            Input::Applied(_) => "the state machine's progress",
+            Input::Applied => "the state machine's progress",
             Input::Loaded { .. } => "entries for a follower",
             Input::StepDown(_) | Input::Stop => "the shutdown",
         }

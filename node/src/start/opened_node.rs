@@ -115,6 +115,7 @@ impl OpenedNode {
             members: published.members,
             history: published.history,
             readers: published.readers,
+            applied: Arc::default(),
             up_to_date: LastAnswer::default(),
             peer_status: Arc::default(),
             peer_streams: OnceLock::new(),

@@ -34,7 +34,7 @@ use graven_net::server::{DeferredWake, ListenerHandle};
 use graven_net::task;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::Stage;
-use graven_raft::{NodeId, Tick};
+use graven_raft::{Index, NodeId, Tick};
 use graven_replica::disk::jobs::DiskReport;
 use graven_replica::id_map::IdMap;
 use graven_replica::{Alarm, Now, Replica, Stages};
@@ -52,6 +52,7 @@ use self::turn_timer::TurnTimer;
 use super::peer_watch::PeerWatch;
 use super::turn::{self, TURN_INPUTS};
 use crate::context::NodeContext;
+use crate::context::applied_mark::AppliedMark;
 use crate::context::peer_status::PeerStatus;
 use crate::context::recent_elections::RecentElections;
 use crate::context::space_state::SpaceState;
@@ -75,6 +76,9 @@ struct Protocol {
     peer_watch: PeerWatch,
     log_activity: Arc<LogActivity>,
     space: Arc<SpaceState>,
+    applied: Arc<AppliedMark>,
+    /// The value of `applied` that the replica knows.
+    known_applied: Index,
     listener: ListenerHandle,
     forwarding: ForwardingThread,
     started: Instant,
@@ -129,6 +133,8 @@ impl Protocol {
             peer_watch: PeerWatch::new(Arc::clone(&context.log.peer_status), &context.telemetry.metrics),
             log_activity: Arc::clone(&context.storage.log_activity),
             space: Arc::clone(&context.storage.space),
+            applied: Arc::clone(&context.log.applied),
+            known_applied: Index::ZERO,
             listener: context.clients.listener.clone(),
             forwarding: ForwardingThread::default(),
             started: context.local.started,
@@ -175,6 +181,7 @@ impl Protocol {
             }
             let now = self.now();
             self.maybe_exclude_pause(now, std::mem::replace(&mut last_turn, now.tick));
+            self.maybe_report_applied(now);
             if turn.is_due {
                 self.replica.sync_completed(now, self.tick_of(self.log_activity.last_sync()));
                 self.replica.tick(now);
@@ -202,6 +209,14 @@ impl Protocol {
         if gap > 2 * SLEEP_MAX {
             tracing::warn!("this process did not run for {} s; was it or its host paused?", gap.as_secs());
             self.replica.exclude_pause(now, now.tick.since(last_turn));
+        }
+    }
+
+    fn maybe_report_applied(&mut self, now: Now) {
+        let applied = self.applied.index();
+        if applied > self.known_applied {
+            self.known_applied = applied;
+            self.replica.applied(now, applied);
         }
     }
 
@@ -330,7 +345,7 @@ impl Protocol {
             Input::Compared(said) => self.replica.compared(now, &said),
             Input::Damaged(damaged) => self.replica.note_damage(now, damaged),
 
-            Input::Applied(index) => self.replica.applied(now, index),
+            Input::Applied => self.maybe_report_applied(now),
             Input::Loaded { token, frames } => self.replica.loaded(now, token, frames),
             Input::StepDown(done) => self.step_down(now, done),
             Input::Stop => return ControlFlow::Break(()),
