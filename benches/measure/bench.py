@@ -125,6 +125,29 @@ def output(command: Command, cwd: Path | None = None, path: str = "", patience_s
         return finish(process, patience_s)
 
 
+class Process:
+    """A process that answers each line with one line. It is killed when `running` closes."""
+
+    def __init__(self, command: Command, running: ExitStack, environment: dict[str, str]) -> None:
+        pipe = subprocess.PIPE
+        process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=os.environ | environment)
+        self.process = running.enter_context(process)
+        running.callback(process.kill)
+
+    def ask(self, line: str) -> str:
+        assert self.process.stdin and self.process.stdout
+        print(line, file=self.process.stdin, flush=True)
+        is_ready = select.select([self.process.stdout], [], [], PATIENCE_S)[0]
+        if not is_ready or not (answer := self.process.stdout.readline()):
+            raise Failed(f"{self.process.args!r} did not answer {line!r}")
+        return answer.strip()
+
+    def cpu_seconds(self) -> float:
+        """Of all threads, also those that have ended."""
+        # Linux derives the id of a process's clock in this way, as clock_getcpuclockid(3) does.
+        return time.clock_gettime(~self.process.pid << 3 | 2)
+
+
 def free_ports(count: int) -> int:
     """The first of `count` free TCP ports, below those that the kernel gives to clients."""
     for _ in range(100):

@@ -5,16 +5,13 @@ a time. dragonboat runs on Pebble, with the better of two write buffers, and has
 raft-wal.
 """
 
-import os
-import select
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench import PATIENCE_S, Bench, Command, free_ports, in_turn, output
+from bench import PATIENCE_S, Bench, Command, Process, free_ports, in_turn, output
 from figures import Failed, Figures, show, table
 from peers import Peers
 
@@ -45,26 +42,8 @@ SUBMISSIONS = [Run("submit", callers, size, follower) for follower in (False, Tr
 BATCHES = [Run("submit_batch", BATCH_CALLERS, size) for size in (256, 16)]
 
 
-class Node:
-    """A process that answers each line with one line."""
-
-    def __init__(self, command: Command, running: ExitStack) -> None:
-        pipe = subprocess.PIPE
-        process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=os.environ | GO_ENVIRONMENT)
-        self.process = running.enter_context(process)
-        running.callback(process.kill)
-
-    def ask(self, line: str) -> str:
-        assert self.process.stdin and self.process.stdout
-        print(line, file=self.process.stdin, flush=True)
-        is_ready = select.select([self.process.stdout], [], [], PATIENCE_S)[0]
-        if not is_ready or not (answer := self.process.stdout.readline()):
-            raise Failed(f"{self.process.args!r} did not answer {line!r}")
-        return answer.strip()
-
-
 @contextmanager
-def cluster(bench: Bench, program: Path, library: str) -> Iterator[list[Node]]:
+def cluster(bench: Bench, program: Path, library: str) -> Iterator[list[Process]]:
     """Yields the nodes, with the leader first."""
     bench.settle()
     port = free_ports(30)
@@ -72,7 +51,8 @@ def cluster(bench: Bench, program: Path, library: str) -> Iterator[list[Node]]:
         addresses = [f"--node=n{node}=127.0.0.1:{port + 10 * (node - 1)}" for node in (1, 2, 3)]
         segments = f"--set=wal.segment_bytes={bench.segment_mib()}M"
         output([bench.program("graven"), "init", "--dir", home / "nodes", segments, *addresses])
-        nodes = [Node([program, library, home / "nodes", str(node), str(port)], running) for node in (1, 2, 3)]
+        command: Command = [program, library, home / "nodes"]
+        nodes = [Process([*command, str(node), str(port)], running, GO_ENVIRONMENT) for node in (1, 2, 3)]
 
         deadline = time.monotonic() + PATIENCE_S
         while not (leaders := [node for node in nodes if node.ask("leads") == "true"]):

@@ -1,4 +1,4 @@
-"""Finds or installs NATS, Raft libraries, Kafka and a Kafka client, and runs Kafka's brokers."""
+"""Finds or installs NATS, Raft libraries, ultima_cluster, Aeron, Kafka and its client, and runs Kafka's brokers."""
 
 import shutil
 import subprocess
@@ -14,6 +14,7 @@ from figures import Failed, Skipped
 
 HERE = Path(__file__).resolve().parent
 NATS_MODULE = "github.com/nats-io/nats-server/v2@v2.15.1"
+AERON_VERSION = "1.47.4"
 CLIENT_PACKAGE = "confluent-kafka==2.16.2"
 # Enough for a download from a slow mirror, or a build on one core.
 INSTALL_S = 1800
@@ -70,6 +71,22 @@ class Peers:
     def raft_libraries(self) -> Path:
         build: Command = ["go", "build", "-C", HERE / "raft-libraries", "-o", self.home / "raft-libraries/node", "."]
         return self.install("raft-libraries", build) / "node"
+
+    def ultima(self) -> Path:
+        build: Command = ["cargo", "build", "-q", "--release", "--locked", "--target-dir", ".", "--manifest-path"]
+        return self.install("ultima", [*build, HERE / "ultima/Cargo.toml"]) / "release/ultima"
+
+    def naps(self) -> Path:
+        build: Command = ["cc", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o", "naps.so", HERE / "ultima/naps.c"]
+        return self.install("naps", build) / "naps.so"
+
+    def aeron(self) -> str:
+        """The class path of Aeron and of our program for it."""
+        copy: Command = ["mvn", "-q", "-B", "dependency:copy", f"-Dartifact=io.aeron:aeron-all:{AERON_VERSION}"]
+        jar = f"aeron-all-{AERON_VERSION}.jar"
+        build: Command = ["javac", "-Xlint:all", "-Werror", "-cp", jar, "-d", ".", *(HERE / "aeron").glob("*.java")]
+        directory = self.install("aeron", [*copy, "-DoutputDirectory=."], build)
+        return f"{directory / jar}:{directory}"
 
     def jars(self) -> Path:
         if not shutil.which("java"):

@@ -2,13 +2,13 @@
 """Measures the figures of docs/evaluate/performance.md, and rewrites its tables and the README's figures.
 
 Needs Linux, Python 3.11, and about 40 GB of disk. NATS and two Raft libraries are installed with Go, Kafka
-with Maven and Java 17, and its client with pip; a peer that cannot be installed is SKIPPED. The samples are kept in
-benches/measure/results.json, so a run of some sections keeps the others. The exit status is 1 if a
-measurement has failed.
+and Aeron with Maven and Java 17, ultima_cluster with cargo, and Kafka's client with pip; a peer that cannot be
+installed is SKIPPED. The samples are kept in benches/measure/results.json, so a run of some sections keeps the
+others. The exit status is 1 if a measurement has failed.
 
 The sections `zones`, `pauses`, `regions`, `batching`, `leader`, `consumers` and `consumer-cost` need root, and some of
-them a C compiler or openssl. The section `wal` needs 8 GB of free memory. `zones` also runs `pauses`, and `consumers`
-runs `consumer-cost`. Each section's file describes its method.
+them a C compiler or openssl. The section `wal` needs 8 GB of free memory, and `fastest` needs strace and a C compiler.
+`zones` also runs `pauses`, and `consumers` runs `consumer-cost`. Each section's file describes its method.
 """
 
 import argparse
@@ -43,6 +43,7 @@ import consumers  # noqa: E402
 import curve_chart  # noqa: E402
 import disk  # noqa: E402
 import embedding  # noqa: E402
+import fastest  # noqa: E402
 import growth  # noqa: E402
 import idle_readers  # noqa: E402
 import languages  # noqa: E402
@@ -83,6 +84,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "clients": (languages.measure, [Peers.nats_server, languages.libraries]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
     "embedding": (embedding.measure, [Peers.raft_libraries]),
+    "fastest": (fastest.measure, [Peers.ultima, Peers.naps, Peers.aeron]),
     "zones": (zones.measure, [Peers.nats_server]),
     "pauses": (zones.measure_pauses, [Peers.nats_server]),
     "regions": (regions.measure, [Peers.nats_server]),
@@ -207,6 +209,7 @@ def blocks(results: dict[str, Any]) -> dict[str, Block]:
         "clients": compared("clients", languages.ROWS, "ratio to NATS"),
         "kafka": compared("kafka", beside.KAFKA_ROWS, "ratio to Kafka"),
         "embedding": block("embedding", embedding.render),
+        "fastest": block("fastest", fastest.render),
         "wal": block("wal", wal.render),
     }
 
