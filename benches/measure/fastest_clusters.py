@@ -73,7 +73,7 @@ def wait_until(condition: Callable[[], object], what: str) -> None:
 class Cluster(ABC):
     """Three nodes on loopback. They are the first three of `processes`."""
 
-    variants: list[Variant]
+    variants: tuple[Variant, ...]
 
     def __init__(self, bench: Bench, peers: Peers, home: Path, running: ExitStack) -> None:
         self.bench = bench
@@ -133,7 +133,7 @@ class Graven(Cluster):
 
 
 class Embedded(Graven):
-    variants = [Variant(INSIDE, "graven", "submit")]
+    variants = (Variant(INSIDE, "graven", "submit"),)
 
     def start(self) -> None:
         nodes = self.init()
@@ -150,7 +150,7 @@ class Embedded(Graven):
 class Daemons(Graven):
     """Up to a session's window, one caller pipelines its appends. Beyond it, tasks share a client."""
 
-    variants = [Variant(NETWORK, "graven", "append")]
+    variants = (Variant(NETWORK, "graven", "append"),)
 
     def start(self) -> None:
         nodes = self.init()
@@ -191,7 +191,7 @@ class Peer(Cluster):
 
 
 class Ultima(Peer):
-    variants = [Variant(INSIDE, "ultima", mode) for mode in IDLE_MODES]
+    variants = tuple(Variant(INSIDE, "ultima", mode) for mode in IDLE_MODES)
     role = "node"
     durability = "consistent"
     # The size of its datagrams once it has probed the path.
@@ -223,7 +223,7 @@ class Ultima(Peer):
 
 
 class ServedUltima(Ultima):
-    variants = [Variant(NETWORK, "ultima", mode) for mode in IDLE_MODES]
+    variants = tuple(Variant(NETWORK, "ultima", mode) for mode in IDLE_MODES)
     role = "served"
 
     def start(self) -> None:
@@ -244,7 +244,7 @@ class ServedUltima(Ultima):
 
 class Aeron(Peer):
     # The client's process starts after the loads from inside, so that it takes no time from them.
-    variants = [Variant(place, "aeron", mode) for place in (INSIDE, NETWORK) for mode in IDLE_MODES]
+    variants = tuple(Variant(place, "aeron", mode) for place in (INSIDE, NETWORK) for mode in IDLE_MODES)
     sync_level = 1
 
     def start(self) -> None:
