@@ -6,9 +6,9 @@
 //!
 //! 1. **Spacing.** While an entry is in flight, the next one follows after an eighth of the commit
 //!    time, and not before [`SPACING_MIN_US`]. Requests that arrive meanwhile share that entry,
-//!    because each entry costs every node a sync, thread switches and packets. An entry does not
-//!    wait if it has more bytes than are in flight. Each such entry at least doubles those bytes,
-//!    so there are few of them.
+//!    because each entry costs every node a sync, thread switches and packets. Appends do not
+//!    wait once more bytes are queued than are in flight. Unless they are refused, their entry at
+//!    least doubles the bytes in flight, so there are few such entries.
 //! 2. **Window.** The bytes in flight are limited to what the cluster commits in two commit times.
 //!    Fewer would leave links and disks idle. More would only queue, and delay the next append of
 //!    every other client.

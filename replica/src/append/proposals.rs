@@ -159,54 +159,57 @@ mod tests {
     use super::*;
     use crate::testing::{START, TestNode};
 
-    /// Queues one small append for each caller, at the same time. Returns the number of records in
-    /// each entry that the leader has written so far.
-    fn arrive(node: &mut TestNode, callers: u64) -> Vec<u32> {
+    /// An idle leader. Its entries stay in flight until it is settled, because its disk waits.
+    fn leader() -> TestNode {
+        let mut node = TestNode::start(&SimDisk::new(1), 1, START);
+        node.pass(10);
+        node
+    }
+
+    /// Lets 10 us pass, and queues a small append for each caller. Returns the number of entries
+    /// that the leader proposes at once.
+    fn arrive(node: &mut TestNode, callers: u64) -> u64 {
+        let before = node.replica.view().last_index;
+        node.now.tick = node.now.tick.after(10);
         for caller in 0..callers {
             let mut builder = GroupBuilder::new();
             builder.push(b"", &[1; 64]).expect("small");
             node.replica.append(RequestId(caller), builder.finish(GroupHeaderSpec::default()));
         }
+
         node.replica.flush(node.now);
+        node.replica.view().last_index - before
+    }
+
+    fn records_of_entries(mut node: TestNode) -> Vec<u32> {
         node.settle();
         node.written.iter().filter(|entry| entry.kind == Kind::Records).map(|entry| entry.count).collect()
     }
 
-    /// A leader whose followers never answer, so that all its entries stay in flight.
-    fn leader_without_commits() -> TestNode {
-        let mut node = TestNode::start(&SimDisk::new(1), 3, START);
-        node.pass(2);
-        node
-    }
-
     #[test]
     fn callers_that_arrive_just_after_the_first_share_the_second_entry_at_once() {
-        let mut node = leader_without_commits();
-        assert_eq!(arrive(&mut node, 1), [1]);
-
-        node.now.tick = node.now.tick.after(10);
-        assert_eq!(arrive(&mut node, 63), [1, 63]);
+        let mut node = leader();
+        assert_eq!(arrive(&mut node, 1), 1);
+        assert_eq!(arrive(&mut node, 63), 1);
+        assert_eq!(records_of_entries(node), [1, 63]);
     }
 
     #[test]
     fn an_entry_waits_for_the_spacing_behind_a_heavier_one() {
-        let mut node = leader_without_commits();
-        assert_eq!(arrive(&mut node, 40), [40]);
-        assert_eq!(arrive(&mut node, 24), [40]);
+        let mut node = leader();
+        assert_eq!(arrive(&mut node, 40), 1);
+        assert_eq!(arrive(&mut node, 20), 0);
 
-        node.pass(1);
-        assert_eq!(arrive(&mut node, 0), [40, 24]);
+        node.now.tick = node.now.tick.after(1000);
+        assert_eq!(arrive(&mut node, 4), 1);
+        assert_eq!(records_of_entries(node), [40, 24]);
     }
 
     #[test]
-    fn a_trickle_of_callers_makes_only_logarithmically_many_entries() {
-        let mut node = leader_without_commits();
-        for _ in 0..1024 {
-            arrive(&mut node, 1);
-        }
-
-        let entries = arrive(&mut node, 0);
-        assert!((8..=11).contains(&entries.len()), "{entries:?}");
+    fn callers_that_trickle_in_within_one_spacing_make_few_entries() {
+        let mut node = leader();
+        let entries: u64 = (0..90).map(|_| arrive(&mut node, 1)).sum();
+        assert!((5..=7).contains(&entries), "{entries} entries");
     }
 
     #[test]
