@@ -167,7 +167,7 @@ impl RawReceiver {
     /// Waits for the next chunks. Returns an empty list at the end of the stream.
     ///
     /// # Errors
-    /// The connection is lost.
+    /// A QUIC connection is lost. The loss of a TCP connection counts as the end of the stream.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.

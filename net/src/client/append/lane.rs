@@ -231,11 +231,12 @@ impl Lanes {
             Some(session) if !self.sessions.is_stream_open() => Need::Stream(session.clone()),
             Some(session) => return self.send_first(&mut lane.backlog, session),
         };
+        lane.backlog.on_interruption();
         Step::Obtain { need, first, since }
     }
 
     fn send_first(&self, backlog: &mut Backlog, session: &Arc<Session>) -> Step {
-        if self.sessions.try_send_merged(session, |room_bytes| backlog.pop_merged(room_bytes)) {
+        if self.sessions.try_send_merged(session, |room| backlog.pop_merged(room)) {
             return Step::Continue;
         }
         if backlog.first().is_some_and(|(_, call)| self.sessions.try_send(session, call)) {

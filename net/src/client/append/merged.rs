@@ -1,8 +1,8 @@
 //! One append for several calls that have waited behind a full window.
 //!
-//! Each append costs the leader a header, a session result and an answer, which is more than a
-//! small record costs. So consecutive unconditional calls to the same target share an append. The
-//! node sees an ordinary batch, and the client divides its offsets among the calls.
+//! Each append costs the leader a header, a session result and an answer. For small records,
+//! that is most of the work. So consecutive unconditional calls to the log, or to one stream, share
+//! an append. The node sees an ordinary batch, and the client divides its offsets among the calls.
 
 use graven_frame::{Group, GroupHeaderSpec};
 use graven_protocol::Failure;
@@ -15,6 +15,23 @@ use crate::client::streams::StreamMark;
 
 /// Maximum size of a merged append. A larger one would save little more, and delay other clients.
 const MERGED_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of merged calls in a window. It bounds the calls that a refusal makes the client
+/// resend singly, and those whose outcome an outage leaves unknown.
+const CALLS_IN_FLIGHT_MAX: usize = 4096;
+
+/// The limits on the next merged append.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Room {
+    bytes: usize,
+    calls: usize,
+}
+
+impl Room {
+    /// The room in a window that has `free_bytes` left, and holds `merged_calls` already.
+    pub(super) fn new(free_bytes: usize, merged_calls: usize) -> Room {
+        Room { bytes: free_bytes.min(MERGED_BYTES_MAX), calls: CALLS_IN_FLIGHT_MAX.saturating_sub(merged_calls) }
+    }
+}
 
 /// The calls whose records are in a merged append, in their order.
 #[derive(Debug)]
@@ -30,17 +47,17 @@ struct Part {
     since: Instant,
 }
 
-/// The number of calls at the start of `calls` that can share an append of at most `room_bytes`.
-pub(super) fn count_mergeable<'a>(calls: impl Iterator<Item = &'a Call>, room_bytes: usize) -> usize {
+/// The number of calls at the start of `calls` that can share an append within `room`.
+pub(super) fn count_mergeable<'a>(calls: impl Iterator<Item = &'a Call>, room: Room) -> usize {
     let mut calls = calls.map(|call| &call.append).peekable();
     let Some(&first) = calls.peek() else { return 0 };
 
     let mut count = 0;
     let mut bytes = 0;
-    for append in calls {
+    for append in calls.take(room.calls) {
         bytes += append.batch.len_bytes();
         let is_plain = append.options == AppendOptions::default();
-        if !is_plain || append.stream != first.stream || bytes > room_bytes.min(MERGED_BYTES_MAX) {
+        if !is_plain || append.stream != first.stream || bytes > room.bytes {
             break;
         }
         count += 1;
@@ -48,10 +65,10 @@ pub(super) fn count_mergeable<'a>(calls: impl Iterator<Item = &'a Call>, room_by
     count
 }
 
-/// Makes one call of the [mergeable](count_mergeable) `calls`; `None` if there is none.
+/// Combines [mergeable](count_mergeable) calls into one; `None` if `calls` is empty.
 pub(super) fn merge(calls: Vec<Call>) -> Option<Call> {
     let stream = calls.first()?.append.stream.clone();
-    // No call may time out early.
+    // A merge follows an acknowledgement, which has restarted the timeout of all older calls.
     let since = calls.iter().map(|call| call.since).max()?;
 
     let mut batch = Batch::with_capacity(calls.iter().map(|call| call.append.batch.len_bytes()).sum());
@@ -66,6 +83,10 @@ pub(super) fn merge(calls: Vec<Call>) -> Option<Call> {
 }
 
 impl Merged {
+    pub(super) fn calls(&self) -> usize {
+        self.parts.len()
+    }
+
     /// Gives each call its own offsets, or the failure.
     pub(super) fn answer(self, answer: &Result<Ack, Failure>) {
         let mut before = 0;

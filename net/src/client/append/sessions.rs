@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::Call;
+use super::merged::Room;
 use super::session::{Leftovers, Session, Verdict};
 use crate::client::connection::pool::ConnectionPool;
 use crate::client::session_pool::{Priority, SessionPool};
@@ -112,7 +113,7 @@ impl Sessions {
     }
 
     /// Like [`Sessions::try_send`], for the result of `merge`: see [`Session::try_push_merged`].
-    pub(crate) fn try_send_merged(&self, session: &Arc<Session>, merge: impl FnOnce(usize) -> Option<Call>) -> bool {
+    pub(crate) fn try_send_merged(&self, session: &Arc<Session>, merge: impl FnOnce(Room) -> Option<Call>) -> bool {
         let Some(must_announce) = session.try_push_merged(merge) else { return false };
         if must_announce {
             self.announce(session);

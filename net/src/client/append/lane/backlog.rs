@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::client::append::{Call, merged};
+use crate::client::append::Call;
+use crate::client::append::merged::{self, Room};
 
 /// Calls in the order of sending, each with a ticket number.
 #[derive(Debug, Default)]
@@ -12,7 +13,7 @@ pub(super) struct Backlog {
     admitted: VecDeque<(u64, Call)>,
     /// One entry for each caller that still waits.
     waiting: BTreeMap<u64, Call>,
-    /// Whether the window has been full since the oldest call in `waiting` began to queue.
+    /// Whether the calls in `waiting` have had to wait for room in the current session's window.
     is_behind_full_window: bool,
 }
 
@@ -26,6 +27,11 @@ impl Backlog {
 
     pub(super) fn on_full_window(&mut self) {
         self.is_behind_full_window = true;
+    }
+
+    /// Notes that the calls now wait for something other than room, such as a new session.
+    pub(super) fn on_interruption(&mut self) {
+        self.is_behind_full_window = false;
     }
 
     /// Only while no call is waiting.
@@ -65,14 +71,14 @@ impl Backlog {
         self.admitted.pop_front().or_else(|| self.waiting.pop_first()).map(|(_, call)| call)
     }
 
-    /// Removes and merges the first calls, if two or more can share an append of `room_bytes`.
+    /// Removes and merges the first calls, if two or more can share an append within `room`.
     /// Admitted calls are never merged, so that each gets its own answer after a refusal.
-    pub(super) fn pop_merged(&mut self, room_bytes: usize) -> Option<Call> {
+    pub(super) fn pop_merged(&mut self, room: Room) -> Option<Call> {
         if !self.is_behind_full_window || !self.admitted.is_empty() {
             return None;
         }
 
-        let count = merged::count_mergeable(self.waiting.values(), room_bytes);
+        let count = merged::count_mergeable(self.waiting.values(), room);
         if count < 2 {
             return None;
         }
@@ -118,7 +124,7 @@ mod tests {
 
     /// Empties the backlog. Returns the number of records in each append.
     fn admit_all(backlog: &mut Backlog, room_bytes: usize) -> Vec<usize> {
-        let appends = std::iter::from_fn(|| backlog.pop_merged(room_bytes).or_else(|| backlog.pop()));
+        let appends = std::iter::from_fn(|| backlog.pop_merged(Room::new(room_bytes, 0)).or_else(|| backlog.pop()));
         appends.map(|call| call.append.batch.len()).collect()
     }
 
@@ -142,6 +148,16 @@ mod tests {
             backlog.on_full_window();
             assert_eq!(admit_all(&mut backlog, room_bytes), expected);
         }
+    }
+
+    #[test]
+    fn a_window_holds_a_bounded_number_of_merged_calls() {
+        let mut backlog = waiting((0..10).map(|_| call(1, 10)));
+        backlog.on_full_window();
+
+        let merged = backlog.pop_merged(Room::new(ROOM_BYTES, 4093)).expect("room for three");
+        assert_eq!(merged.append.batch.len(), 3);
+        assert!(backlog.pop_merged(Room::new(ROOM_BYTES, 4096)).is_none());
     }
 
     #[test]

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::{Conditions, InFlight, Session, State, WINDOW_GROUPS};
 use crate::client::append::batch::Batch;
+use crate::client::append::merged::Room;
 use crate::client::append::{Append, Call, Waiter};
 use crate::client::session_pool::IdleSession;
 use crate::lock::lock;
@@ -56,16 +57,17 @@ impl Session {
         has_room.then(|| state.enqueue_call(call))
     }
 
-    /// Like [`Session::try_push_call`], for a merged append. `merge` gets the number of bytes that
-    /// the window has room for. A window that a refusal has shrunk takes no merged append, because
-    /// another refusal would make the client resend too many calls.
-    pub(crate) fn try_push_merged(&self, merge: impl FnOnce(usize) -> Option<Call>) -> Option<bool> {
+    /// Like [`Session::try_push_call`], for a merged append. `merge` gets the room in the window. A
+    /// window that a refusal has shrunk takes no merged append, because another refusal would make
+    /// the client resend too many calls.
+    pub(crate) fn try_push_merged(&self, merge: impl FnOnce(Room) -> Option<Call>) -> Option<bool> {
         let mut state = lock(&self.state);
         if !state.takes_calls() || state.window < WINDOW_GROUPS || state.in_flight.len() >= WINDOW_GROUPS {
             return None;
         }
 
-        let mut call = merge(self.window_bytes.saturating_sub(state.bytes))?;
+        let merged_calls = state.in_flight.iter().map(InFlight::merged_calls).sum();
+        let mut call = merge(Room::new(self.window_bytes.saturating_sub(state.bytes), merged_calls))?;
         Some(state.enqueue_call(&mut call))
     }
 
@@ -112,8 +114,8 @@ impl State {
     }
 
     /// Ends the session after a definite refusal of its oldest append. None of the others is
-    /// stored, because a node stores a session's appends in order. A merged append is handed back
-    /// too, unless the refusal holds for each of its calls.
+    /// stored, because a node stores a session's appends in order. If the oldest append is merged,
+    /// its calls are handed back too, because the refusal may concern only one of them.
     pub(super) fn refuse_first(&mut self, failure: Failure) {
         let Some(first) = self.in_flight.front().map(|flight| *flight.group.header()) else { return };
         let concerns_stream = matches!(failure.code, ErrorCode::NotFound | ErrorCode::Closed | ErrorCode::Forbidden);
@@ -122,8 +124,13 @@ impl State {
 
         let is_refused = |flight: &InFlight| {
             let header = flight.group.header();
-            let is_cause = header.sequence == first.sequence && !flight.is_merged();
-            is_cause || concerns_all || (concerns_stream && header.fence == first.fence)
+            let is_concerned = concerns_all || (concerns_stream && header.fence == first.fence);
+            if flight.is_merged() {
+                // A tight disk still takes the calls that have only tombstones.
+                is_concerned && failure.code != ErrorCode::DiskFull
+            } else {
+                is_concerned || header.sequence == first.sequence
+            }
         };
         let (refused, displaced): (Vec<_>, Vec<_>) = self.in_flight.drain(..).partition(is_refused);
         self.window = self.window.saturating_sub(displaced.len().div_ceil(2)).max(1);
@@ -179,7 +186,11 @@ impl State {
 
 impl InFlight {
     fn is_merged(&self) -> bool {
-        matches!(self.waiter, Some(Waiter::Merged(_)))
+        self.merged_calls() > 0
+    }
+
+    fn merged_calls(&self) -> usize {
+        if let Some(Waiter::Merged(merged)) = &self.waiter { merged.calls() } else { 0 }
     }
 
     fn into_calls(self) -> Vec<Call> {

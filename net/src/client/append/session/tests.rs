@@ -202,6 +202,17 @@ fn a_refused_merged_append_is_sent_again_as_its_calls_would_have_been() {
     }
 }
 
+/// A tight disk refuses a value, and takes an append that has only tombstones.
+#[test]
+fn a_full_disk_answers_merged_calls_one_by_one() {
+    let session = borrowed();
+    let _answers = [(); 2].map(|()| merged_calls(&session, None));
+    send(&session);
+
+    session.on_answer(5, disk_full());
+    assert_eq!(session.take_leftovers().calls.len(), 6);
+}
+
 #[test]
 fn an_unsent_merged_append_leaves_each_timeout_to_its_call() {
     let session = borrowed();
