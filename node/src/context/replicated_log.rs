@@ -46,6 +46,12 @@ impl ReplicatedLog {
     /// and so on). Each query keeps a view of the tables alive, and delays the next checkpoint.
     pub(crate) const REPORTS_MAX: usize = 2;
 
+    /// The last applied index. `view` has the state machine's progress only as of the protocol
+    /// thread's last turn.
+    pub(crate) fn applied_index(&self, view: &View) -> u64 {
+        view.applied_index.max(self.applied.index().0.min(view.commit_index))
+    }
+
     /// Ends the protocol thread without a graceful shutdown. Does not wait.
     pub(crate) fn stop(&self) {
         let inputs = self.inputs.clone();

@@ -12,6 +12,7 @@ use std::time::Duration;
 use graven_frame::{Frame, FrameError};
 use graven_net::client::Record;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
+use graven_raft::Index;
 use graven_replica::LogOffset;
 use graven_snapshot::body::{self, BodyReader};
 use graven_wal::RealDisk;
@@ -61,6 +62,8 @@ struct MachineThread<'a, M: StateMachine> {
     channels: Channels<M>,
     feed: NodeFeed,
     next: LogOffset,
+    /// The log's last index when this thread started.
+    last_at_start: Index,
     queries: BTreeMap<LogOffset, Vec<Query<M>>>,
     copier: Copier,
     out: Vec<M::Response>,
@@ -167,6 +170,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             channels,
             feed,
             next,
+            last_at_start: Index(context.log.view.borrow().last_index),
             queries: BTreeMap::new(),
             copier: Copier::default(),
             out: Vec::new(),
@@ -286,14 +290,12 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     fn report(&self) {
         let log = &self.context.log;
         let passed = self.feed.passed();
-        if passed <= log.applied.index() {
-            return;
-        }
+        let before = log.applied.index();
         log.applied.advance(passed);
 
-        // Only an election is urgent enough to wake the protocol thread. If its queue is full, it
-        // is awake already.
-        if log.view.borrow().leader.is_none() {
+        // The protocol thread waits for the mark only after a start, before the node may campaign.
+        // A full queue needs no further input to wake that thread.
+        if before < passed.min(self.last_at_start) {
             let _ = log.inputs.try_send(Input::Applied);
         }
     }

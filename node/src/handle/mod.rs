@@ -121,6 +121,11 @@ impl NodeHandle {
         &self.context.log.view
     }
 
+    /// The last applied index, which may be ahead of the one in `view`.
+    pub fn applied_index(&self, view: &View) -> u64 {
+        self.context.log.applied_index(view)
+    }
+
     /// The leader, as far as this node knows.
     pub fn leader(&self) -> &watch::Receiver<LeaderView> {
         &self.context.log.leader

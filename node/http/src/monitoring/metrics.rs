@@ -167,7 +167,7 @@ impl NodeMetrics {
         out.counter(
             "server_proposals_applied_total",
             "Entries applied on this node: visible to readers or the state machine.",
-            view.applied_index as f64,
+            self.node.applied_index(&view) as f64,
         )?;
         let pending = view.last_index.saturating_sub(view.commit_index);
         out.gauge("server_proposals_pending", "Entries in the log that are not committed yet.", pending)?;

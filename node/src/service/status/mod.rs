@@ -78,7 +78,7 @@ fn status(context: &NodeContext, members: &Members) -> NodeStatus {
         commit_index: Some(view.commit_index),
         last_index: Some(view.last_index),
         durable_index: Some(view.durable_index),
-        applied_index: Some(view.applied_index.max(context.log.applied.index().0.min(view.commit_index))),
+        applied_index: Some(context.log.applied_index(&view)),
         first_offset: Some(view.first_offset),
         next_offset: Some(view.next_offset),
         segments: Some(files.segments),
