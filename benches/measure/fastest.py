@@ -69,16 +69,20 @@ def measure_syncs(bench: Bench, peers: Peers, figures: Figures, system: str) -> 
 
 def measure_cluster(bench: Bench, peers: Peers, figures: Figures, kind: type[Cluster], number: int) -> None:
     # The idle modes of a place take turns at being first.
-    variants = sorted(in_turn(number, kind.variants), key=lambda variant: variant.place)
+    ordered = reversed(kind.variants) if number % 2 else kind.variants
+    variants = sorted(ordered, key=lambda variant: variant.place)
     names = [name_of(variant, load, "rate") for variant, load in product(variants, LOADS)]
 
     with figures.attempt(*names), kind.started(bench, peers) as cluster:
+        if f"{variants[0].system} syncs" in figures.missing:
+            raise Failed("this system's syncs are not proven")
+
         for variant in variants:
             cluster.select(variant)
             cluster.run(variant, LOADS[-1], bench.size(300, 100))
 
             for load in LOADS:
-                cluster.run(variant, load, 100)
+                cluster.warm_up(variant, load)
                 for figure, value in asdict(cluster.run(variant, load, bench.size(1000, 200))).items():
                     figures.add(name_of(variant, load, figure), value)
 
@@ -113,7 +117,7 @@ def render(figures: Figures) -> str:
         for (what, own), load in product(OWN_VARIANTS.items(), LOADS)
     ]
     head = ["", "in flight, bytes", "records/s", "p50, us", "p99, us", "processor, us"]
-    head += [*(f"rate to {name}" for name in PEER_NAMES.values()), "processor time to the thriftier"]
+    head += [*(f"rate to {name}" for name in PEER_NAMES.values()), "peers' processor time to graven's"]
 
     syncs = [f"{show(figures.median(f'{system} syncs'), 2)} for {PEER_NAMES.get(system, system)}" for system in PROVEN]
     return f"{table(head, rows)}\nWith one record in flight, the syncs for each answer were {', '.join(syncs)}.\n"

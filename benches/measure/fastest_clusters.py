@@ -105,6 +105,9 @@ class Cluster(ABC):
     @abstractmethod
     def run(self, variant: Variant, load: Load, milliseconds: int) -> Result: ...
 
+    def warm_up(self, variant: Variant, load: Load) -> None:
+        self.run(variant, load, 100)
+
     def spawn(self, command: Command, **environment: str) -> Process:
         self.processes.append(Process(command, self.running, environment))
         return self.processes[-1]
@@ -165,12 +168,17 @@ class Daemons(Graven):
         if len(self.processes) == 3:
             self.spawn([self.bench.program("embedded"), "client", self.home / "nodes"])
 
+    def warm_up(self, variant: Variant, load: Load) -> None:
+        # `graven bench append` warms up by itself.
+        if load.in_flight > SESSION_WINDOW:
+            super().warm_up(variant, load)
+
     def run(self, variant: Variant, load: Load, milliseconds: int) -> Result:
-        if load.in_flight > SESSION_WINDOW or milliseconds < 1000:
+        if load.in_flight > SESSION_WINDOW:
             return self.timed(self.processes[3], f"timed append {load.in_flight} {load.size} {milliseconds}")
 
         pipelined = f"--clients 1 --connections 1 --in-flight {load.in_flight} --batch 1 --size {load.size}"
-        arguments = f"bench append -q --json {pipelined} --seconds {milliseconds // 1000}"
+        arguments = f"bench append -q --json {pipelined} --seconds {max(milliseconds // 1000, 1)}"
         found = checked(output([*self.command, *arguments.split()]))
         return Result(found["records_per_second"], found["p50_us"], found["p99_us"], cpu_us_of(found))
 
@@ -253,13 +261,13 @@ class Aeron(Peer):
         wait_until(lambda: all(node.ask("settled") == "true" for node in nodes), "the election")
 
         self.source = self.nodes()[0]
-        self.warm_up(self.bench.size(2000, 100))
+        self.train_compiler(self.bench.size(2000, 100))
 
     def spawn_java(self, number: int) -> Process:
         java = ["java", *JAVA_OPTIONS, f"-Dsync.level={self.sync_level}", "-cp", self.peers.aeron()]
         return self.spawn([*java, "Main", str(number), str(self.port), self.home, self.memory])
 
-    def warm_up(self, milliseconds: int) -> None:
+    def train_compiler(self, milliseconds: int) -> None:
         """Lets the JIT compiler see each load and idle mode. Naps leave it a core."""
         for mode, in_flight in (("yielding", 1024), ("napping", 1), ("napping", 1024), ("napping", 64)):
             self.set_mode(mode)
@@ -272,5 +280,5 @@ class Aeron(Peer):
     def select(self, variant: Variant) -> None:
         if variant.place == NETWORK and len(self.processes) == 3:
             self.source = self.spawn_java(3)
-            self.warm_up(self.bench.size(1000, 100))
+            self.train_compiler(self.bench.size(1000, 100))
         self.set_mode(variant.mode)

@@ -2,8 +2,8 @@
 
 strace counts the syncs of the three nodes while one record is in flight. Without a delay, each
 answer must have at least two syncs. With the syncs of any two nodes delayed, there may be only one
-answer for each delay. A writer that syncs on a timer would be held up too, although its answers
-promise nothing, so a peer must also not sync far more often than it answers.
+answer for each delay. Delays would also slow down a system that syncs on a timer and answers
+without waiting. So a peer fails the proof too if it syncs far more often than it answers.
 """
 
 import signal

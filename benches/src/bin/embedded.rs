@@ -90,7 +90,7 @@ impl Call {
     }
 }
 
-/// What some callers have got done.
+/// The results of one caller, or the sum of all.
 #[derive(Default)]
 struct Tally {
     /// The records that were answered before the end of the load.

@@ -31,7 +31,7 @@ use crate::error::{CliResult, Failure};
 use crate::scratch::Scratch;
 use crate::{Global, out};
 
-/// Measure the least cost of an append: the same bytes over the same transports into three logs, without Raft
+/// Measure the least cost of an append: the same bytes sent into three logs, without Raft
 #[derive(Debug, Clone, Args)]
 #[command(
     after_help = "Example: graven bench floor --size 256 --batch 16, to compare with graven bench append --dev --size 256 --batch 16\n\nThe records go over TCP to one process, and from there over QUIC to two others, with graven's settings and certificates. Each process writes them to a log like that of a node, with one sync for all that arrived meanwhile. A call is complete when two of the three processes have synced it."
