@@ -6,7 +6,7 @@ use graven::{Client, ClientConfig, If, Outcome, Start};
 
 use crate::common::{Dev, SMALL_SEGMENTS, connect};
 
-/// The timeout of the client that waits for room in vain.
+/// The timeout of the client that never gets room at the node.
 const SHORT: Duration = Duration::from_secs(5);
 
 #[tokio::test]

@@ -18,7 +18,7 @@
 //! - [`Client::append`] and [`Appender`] store each record exactly once, also through leader
 //!   changes.
 //! - [`Consumer`] delivers records in order, keeps its position, and waits out outages. It is built
-//!   on [`Subscription`], which leaves those two to the program.
+//!   on [`Subscription`], which leaves the position and long outages to the program.
 //! - Every error has an [`ErrorCode`] and an [`Outcome`]: *refused* when the operation did not and
 //!   will not happen, otherwise *unknown*.
 

@@ -30,7 +30,7 @@ pub(crate) struct SessionPool {
 struct State {
     idle: Vec<IdleSession>,
     waiters: VecDeque<oneshot::Sender<IdleSession>>,
-    /// The last answer in any session that was opened or returned.
+    /// The time of the latest answer in any session that was opened or returned.
     progress: Instant,
 }
 
@@ -47,7 +47,7 @@ impl IdleSession {
     }
 }
 
-/// A waiter's claim on a session. If the waiter is cancelled after it got one, that is passed on.
+/// A waiter's claim on a session. A waiter that is cancelled after it got a session passes it on.
 struct Turn<'a> {
     pool: &'a SessionPool,
     receiver: oneshot::Receiver<IdleSession>,
@@ -117,7 +117,8 @@ impl SessionPool {
         state.idle.push(session);
     }
 
-    /// Forgets the idle sessions after a borrowed one has expired. They were idle for longer.
+    /// Forgets the idle sessions after a borrowed one has expired. They were unused for even
+    /// longer, so they have probably expired too.
     pub(crate) fn on_expiry(&self) {
         lock(&self.state).idle.clear();
     }

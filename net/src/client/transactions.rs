@@ -337,8 +337,9 @@ impl Inner {
         }
     }
 
-    /// Settles the transaction that has the session's next sequence number: an empty one takes that
-    /// number. Returns the result of the real one if it has committed; otherwise it never can.
+    /// Settles the transaction that has the session's next sequence number, by sending an empty
+    /// transaction with the same number. Returns the original's result if it has committed.
+    /// Otherwise the number is now used, and the original can never commit.
     async fn cancel_in(&self, session: IdleSession) -> Result<Option<Committed>, Failure> {
         let retry = Retry::Session { session: session.id, sequence: session.next_sequence };
         let reply = self.run(&Transact { retry, lines: Vec::new() }).await?;

@@ -91,7 +91,7 @@ struct Client {
     tcp_connections: usize,
     subscriptions: usize,
     session_rate: TokenBucket,
-    /// A single permit, so that requests wait for that rate in the order of their arrival.
+    /// A single permit, so that requests wait for `session_rate` in the order of their arrival.
     session_turn: Arc<Semaphore>,
     request_rate: TokenBucket,
     refusal_rate: TokenBucket,

@@ -1,5 +1,6 @@
-//! Tells released segments that a copy of the directory has kept from damage. The start, `recover`,
-//! `doctor` and the `wal` commands all judge by [`find_leftovers`].
+//! Recognises *leftovers*: segments that the log has released, but that a copy of its directory
+//! still has. They would otherwise look like damage. The start, `recover`, `doctor` and the `wal`
+//! commands all judge by [`find_leftovers`].
 //!
 //! The segments before some point are leftovers if the log is damaged with them, and all of this
 //! holds:
@@ -73,7 +74,7 @@ fn matches<D: Disk>(disk: &D, log: &Inspection, checkpoint: &Checkpoint) -> Resu
         return Ok(false);
     }
 
-    // A checkpoint covers only committed entries, so none that equals its last one is superseded.
+    // A checkpoint's last entry is committed, so a matching entry cannot have been superseded.
     let is_last = |entry: LogBase| (entry.index, entry.chain) == (checkpoint.base.index, checkpoint.base.chain);
     Ok(is_last(log.base) || inspect::entries(disk)?.flatten().any(|entry| is_last(LogBase::after(&entry.header))))
 }

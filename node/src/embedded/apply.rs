@@ -291,8 +291,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         }
         log.applied.advance(passed);
 
-        // Only an election is urgent enough to wake the protocol thread. If its queue is full, it
-        // is awake already.
+        // Wake the protocol thread only while there is no leader, because an election is urgent.
+        // If the thread's queue is full, it is awake already.
         if log.view.borrow().leader.is_none() {
             let _ = log.inputs.try_send(Input::Applied);
         }

@@ -21,8 +21,8 @@ use crate::disk::leftovers::open_without_leftovers;
 use crate::disk::replace_file::replace_file;
 use crate::errors::StartError;
 
-/// The other cause of a log that seems to have lost entries, and its remedy. Files that are newer
-/// than the rest of a directory cannot be told from a loss.
+/// Advice for a log that seems to have lost entries because a cold copy was unpacked over newer
+/// files. The node cannot distinguish that case from a real loss.
 #[doc(hidden)]
 pub const OVER_NEWER_FILES: &str = "if all nodes were put back to a cold copy that was unpacked over their \
     directories, newer files have stayed behind: on each node, move the data directory away and unpack the copy again \

@@ -92,7 +92,7 @@ pub(crate) fn open_log(
 }
 
 /// Allocates the holes that a sparse copy has left in the reserves beside the log. Warns if the
-/// disk has no room for them, or had none for the holes in the log.
+/// disk has no room for those holes, or had no room for the holes in the log's own files.
 fn allocate_reserves(wal: &Wal<RealDisk>) {
     let in_log = wal.unallocated_bytes();
     let for_checkpoints = graven_snapshot::allocate_reserves(wal.disk(), &graven_snapshot::RESERVED_FILES);

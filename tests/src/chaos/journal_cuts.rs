@@ -121,7 +121,7 @@ impl Life<'_> {
         Ok(())
     }
 
-    /// Opens the journal, and compares it with the history. All that it shows must stay.
+    /// Opens the journal, and compares it with the history. Later openings must keep each item.
     fn open(&self) -> Result<Journal, Stop> {
         let options = Options { segment_bytes: SEGMENT_BYTES, sync: self.sync, ..Options::default() };
         let journal = Journal::open(self.dir, options).map_err(failed)?;

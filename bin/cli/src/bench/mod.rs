@@ -65,7 +65,7 @@ subcommands! {
 impl Bench {
     pub(super) fn run(&self, global: &Global) -> CliResult<ExitCode> {
         // Worker processes skip the warning about an unoptimised build, because their parent
-        // process has already printed it. A power cut measures no speed.
+        // process has already printed it. `bench cut` skips it too, because it measures no speed.
         if !matches!(self.benchmark, Benchmark::QuicListener(_) | Benchmark::FloorNode(_) | Benchmark::Cut(_)) {
             crate::out::note_slow_build(global);
         }

@@ -30,7 +30,7 @@ impl Standing {
             Some((id, member)) if id < member => Standing::Predecessor,
             _ if node.more.get(NodeStatus::MEMBER) == Some(&Some(NodeValue::Flag(false))) => Standing::NoMember,
             _ if !node.reachable => Standing::Unreachable,
-            // Without a leader there is no flag, but the newest list of members lacks the name.
+            // Without a leader the flag `MEMBER` is missing. The newest member list lacks the node.
             None if node.id.is_some() && cluster.leader.is_none() => Standing::NoMember,
             _ if node.trouble.is_some() => Standing::Refused,
             _ if is_missed_by_leader(node, cluster) => Standing::CutOff,
@@ -85,7 +85,7 @@ impl Voters {
             let standing = Standing::of(node, cluster);
             let is_member = matches!(standing, Standing::Member | Standing::CutOff);
             let is_learner = is_member && node.role == NodeRole::Learner;
-            // Only the client's file or an outdated node may still name a node that is down.
+            // A node that is down may be known only from the client's file or an outdated node.
             let is_unlisted = node.more.get(NodeStatus::MEMBER_ID) == Some(&None);
             let is_stranger = (standing == Standing::NoMember || is_unlisted) && knows_members;
             if !is_learner && !is_stranger {

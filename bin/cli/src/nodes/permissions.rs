@@ -51,8 +51,8 @@ impl Denied {
         let uid = geteuid().as_raw();
         let gid = getegid().as_raw();
 
-        // If `path` cannot be seen, a directory above it is closed. That one may also hold the
-        // files of other programs.
+        // If `path` cannot be seen, this user may not enter a directory above it. That directory
+        // may also hold the files of other programs.
         let visible = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
         let condition = if visible == path { "" } else { " and that directory is only for this node" };
 

@@ -145,7 +145,7 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
     }
 }
 
-/// The condition of the advice to replace a damaged node.
+/// The words that precede the advice to replace a damaged node.
 const WITH_LEADER: &str = "if the other nodes have a leader, ";
 
 /// The denied call on one of the node's files that has caused `error`, if any.

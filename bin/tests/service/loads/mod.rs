@@ -5,7 +5,7 @@
 //!
 //! - A valid call on a healthy cluster succeeds, whatever the other calls of its name do.
 //! - No call gives up before its timeout.
-//! - Memory, tasks and descriptors follow the live calls.
+//! - Memory, tasks and descriptors grow only with the calls that are still running.
 //!
 //! Memory and descriptors belong to the whole process, so each round runs in a child process.
 

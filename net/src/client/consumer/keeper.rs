@@ -128,7 +128,7 @@ impl Keeper {
         loop {
             let Err(error) = store.store(&done).await else { return Ok(()) };
 
-            // Moves carry no fence, so a move by the lock's previous holder may arrive late.
+            // Cursor moves have no fencing token, so a previous holder's late move can succeed.
             let may_adopt = self.exclusive.is_some() && !self.is_manual && error.code() == ErrorCode::Conflict;
             let before = store.offsets();
             if may_adopt {
@@ -284,7 +284,7 @@ impl Keeper {
         }
     }
 
-    /// One tenure: waits for the lock, gives the consumer its reading, and keeps the lock.
+    /// Runs one tenure: waits for the lock, gives the consumer a `Reading`, and keeps the lock.
     async fn hold(&self, session: &Session, name: &str) -> Result<(), Failure> {
         let held =
             self.until_answered(|| async { session.lock(name).await.map_err(RequestError::into_failure) }).await?;

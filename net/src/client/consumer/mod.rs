@@ -297,13 +297,13 @@ impl Consumer {
         }
     }
 
-    /// Takes the next record, if it has arrived. Drops the reading if the lock was lost.
+    /// Takes the next record, if it has arrived. Drops `self.reading` if the lock was lost.
     fn try_deliver(&mut self) -> Option<Delivery> {
         let reading = self.reading.as_mut()?;
         let delivery = reading.try_next(&self.source);
 
-        // The check of the tenure and the note of the delivery are one update. Otherwise the keeper
-        // could begin the next tenure between them, at a position before this record.
+        // Check the tenure and record the delivery in one update. Otherwise the keeper could begin
+        // the next tenure in between, at a position before this record.
         let is_current = !reading.has_expired()
             && self.shared.update(|progress| {
                 let is_current = progress.tenure == reading.tenure;

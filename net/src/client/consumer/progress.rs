@@ -16,7 +16,7 @@ use crate::client::cursors::store::Offsets;
 pub(super) struct Shared {
     /// Deliveries change the progress without waking the receivers. All other changes wake them.
     pub(super) progress: watch::Sender<Progress>,
-    /// The reading of a new tenure, until the consumer takes it.
+    /// The `Reading` that the keeper has opened for a new tenure, until the consumer takes it.
     pub(super) next_reading: Mutex<Option<Reading>>,
     /// Makes the keeper store the position now.
     pub(super) flush: Notify,
@@ -30,7 +30,7 @@ pub(super) struct Progress {
     pub(super) stored: Offsets,
     /// The last delivered record.
     pub(super) last: Option<RecordId>,
-    /// The number of the present tenure. Only the reading with this number may deliver.
+    /// The number of the present tenure. Only the `Reading` with this number may deliver records.
     pub(super) tenure: u64,
     /// The fencing token of the lock, once this tenure's position is known.
     pub(super) fence: Option<u64>,

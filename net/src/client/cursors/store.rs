@@ -133,7 +133,7 @@ impl CursorStore {
 }
 
 impl PinnedCursor {
-    /// Moves the cursor of one partition, and keeps `partition` true at every step.
+    /// Moves the cursor of one partition, and records each attempt and result in `partition`.
     async fn move_to(&self, number: u32, partition: &mut Option<Partition>, target: u64) -> Result<(), Failure> {
         let partition = match partition {
             Some(partition) => partition,

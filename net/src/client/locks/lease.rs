@@ -161,7 +161,7 @@ impl LeaseJobs {
         let _ = self.queue.send((job, self.unfinished.subscribe()));
     }
 
-    /// Whether all leases that were to end have ended.
+    /// Whether all queued jobs have finished, such as the ends of dropped sessions.
     pub(crate) fn is_idle(&self) -> bool {
         self.unfinished.is_closed()
     }
@@ -227,7 +227,7 @@ pub(crate) async fn renew_leases(pool: Arc<ConnectionPool>, mut jobs: JobReceive
 #[derive(Default)]
 struct Keeper {
     leases: BTreeMap<u64, Weak<Lease>>,
-    /// The releases beyond [`RELEASES_MAX`], each with the number of its claim.
+    /// The releases that wait while [`RELEASES_MAX`] others run, each with its claim's number.
     queued: VecDeque<(Arc<Lease>, u64)>,
     releases: JoinSet<()>,
     ends: JoinSet<()>,

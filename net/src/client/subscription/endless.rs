@@ -25,7 +25,8 @@ impl Endless {
         self.report(ConsumerState::CatchingUp);
     }
 
-    /// A consumer that has lost its lock stands by, whatever its last subscription still does.
+    /// Publishes the consumer's state, unless that is `Standby`. A consumer that has lost its lock
+    /// stays a standby, whatever its last subscription still reports.
     fn report(&self, next: ConsumerState) {
         self.state.send_if_modified(|state| {
             let is_reading = !matches!(state, ConsumerState::Standby);

@@ -29,7 +29,7 @@ use self::fuse::{Connection, Operation, REQUEST_BYTES_MAX, Request};
 use super::wires;
 use crate::rng::Rng;
 
-/// The chances of a cached block to outlast a power cut, of which each disk draws one.
+/// Probabilities that a cached block outlasts a power cut. Each disk draws one.
 /// With a higher one, a disk that gets no flushes would often lose nothing.
 const KEPT_PERMILLE: [u64; 5] = [0, 100, 300, 500, 800];
 /// A cut that waits for a write comes at most this many requests after that write.

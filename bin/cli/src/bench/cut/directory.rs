@@ -24,7 +24,7 @@ const LOCK: &str = "LOCK";
 /// An extended attribute of `DIR` with the ids of the last runs that `verify` has removed. Without
 /// it, a second `verify` of the same lines would take the missing files for a loss.
 const VERIFIED: &str = "user.graven.cut.verified";
-/// The length of that attribute: 256 runs, which fit into one block of ext4.
+/// Maximum length of the attribute `VERIFIED`: 256 runs, which fit into one block of ext4.
 const VERIFIED_BYTES_MAX: usize = 2048;
 
 pub(super) struct RunDirectory {
@@ -103,7 +103,7 @@ impl RunDirectory {
     fn sync_path(&self) -> io::Result<()> {
         for dir in self.path.ancestors().take_while(|dir| dir.starts_with(&self.mount_point)) {
             match File::open(dir) {
-                // An ancestor that may be entered but not read.
+                // An ancestor without read permission cannot be opened, so sync everything.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => rustix::fs::sync(),
                 opened => opened?.sync_all()?,
             }

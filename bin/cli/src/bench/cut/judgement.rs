@@ -44,7 +44,7 @@ enum Finding {
     SoftCut,
     NoControl,
     NoItems,
-    /// The lines end so early that the log has released all their items.
+    /// The lines end so early that the log has released all the items that they name.
     LinesTooOld,
 }
 

@@ -99,7 +99,7 @@ fn check_run(directory: &RunDirectory, header: &Header) -> CliResult<bool> {
         Some(found) => {
             format!("the lines are from run {run}, but {path} holds another run, {found}; pass that run's lines")
         }
-        // The name is compared only here, because a machine may get a new one when it starts.
+        // The host name is compared only here, because it may change when the machine restarts.
         None if header.host != host() => {
             format!(
                 "the lines are from the host {}, and {path} on {} has no run; verify them there",

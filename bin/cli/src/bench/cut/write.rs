@@ -117,7 +117,7 @@ fn check_stdout(directory: &RunDirectory) -> CliResult {
 }
 
 struct Writer<'a> {
-    /// Precedes `wal`, so that a deletion ends before the directory is unlocked.
+    /// Dropped before `wal`, so that a running deletion ends before the directory is unlocked.
     housekeeping: Housekeeping<AppendError>,
     wal: Wal<RealDisk>,
     control: Control,
@@ -230,7 +230,7 @@ fn create_log(directory: &RunDirectory, run: RunId, sync: SyncSetting) -> CliRes
         SyncSetting::Direct => SyncMethod::Direct,
         SyncSetting::None => SyncMethod::UnsafeNone,
     };
-    // With no more recycled segments than prepared ones, some files are reused and some deleted.
+    // Recycle no more segments than are prepared, so that a run both reuses and deletes files.
     let options = Options {
         segment_bytes: SEGMENT_BYTES,
         sync,

@@ -19,7 +19,7 @@ const STANDARD_ERRORS: f64 = 2.5;
 const MIN_SYNCS: u64 = 3;
 /// The rate has fallen if it ends below this fraction of an earlier rate.
 const FALLEN: f64 = 0.75;
-/// The same for the rates of the run's first moments, which are less precise.
+/// Like `FALLEN`, for a comparison with the run's first moments, whose rates are less precise.
 const FALLEN_FROM_START: f64 = 0.5;
 
 /// The syncs of group commit with one number of writers.
@@ -157,8 +157,8 @@ fn is_precise(figures: &Figures) -> bool {
     figures.total().syncs >= MIN_SYNCS && STANDARD_ERRORS * figures.relative_standard_error() <= TOLERANCE
 }
 
-/// The part of a sync that a steady disk does not explain. A sync that commits the file system's
-/// journal takes two flushes.
+/// The time by which `sync` exceeds two usual syncs. Even a steady disk takes two flushes for a
+/// sync that commits the file system's journal.
 fn wait(sync: Duration, usual_sync: Duration) -> Duration {
     sync.saturating_sub(2 * usual_sync)
 }
@@ -207,8 +207,8 @@ fn fall_of_singles(first_rate: f64, last: &Figures) -> Option<Fall> {
     fallen_from_start(first_rate, last).map(|to| Fall { from: first_rate, to, unit: "syncs a second" })
 }
 
-/// Compares the last bulk writes with their rate in the run's first moments. A credit of bytes may
-/// end before any turn, while the files are prepared.
+/// Compares the last bulk writes with their rate in the run's first moments. A volume's burst
+/// credit may run out while the files are prepared, before any method is measured.
 fn fall_of_bulk(first_rate: f64, last: &Figures) -> Option<Fall> {
     let batch_mb = LARGEST_BATCH as f64 / 1e6;
     fallen_from_start(first_rate, last).map(|to| Fall { from: first_rate * batch_mb, to: to * batch_mb, unit: "MB/s" })

@@ -85,8 +85,8 @@ pub(super) struct Figures {
     /// The longest sync of each write. A write that begins a segment takes several.
     pub(super) sync_times: Latencies,
     slices: Vec<Work>,
-    /// The plain writes of each slice, which took one sync. Only their variation is the disk's: the
-    /// others are slower because the log rotates or releases a segment.
+    /// The plain writes of each slice: those that took one sync. Only these show how the disk
+    /// varies, because the other writes also rotate or release a segment.
     plain_slices: Vec<Work>,
     /// The sum of the squares of the plain writes' latencies in seconds.
     sum_of_squares: f64,

@@ -270,7 +270,7 @@ impl Session {
     }
 
     /// Shrinks the segments to what the disk writes and syncs in [`PROBE`], so that the files are
-    /// prepared in time. That takes up to 25 times as long.
+    /// prepared in time. Preparing them takes up to 25 times `PROBE`.
     fn fit_size_to_speed(&mut self) -> CliResult {
         let wished = segment_bytes(self.size);
         if wished == MIN_SIZE_BYTES {
@@ -395,7 +395,7 @@ impl Session {
     }
 
     fn verdict(&self, evidence: Evidence, raw: &[Row], log: &[Sample], suitability: Suitability) -> Verdict {
-        // The median leaves out the disk's waits, and so shows a cache even if it is throttled.
+        // The median ignores stalls, so syncs that only reach a cache show on a throttled disk too.
         let fastest = raw.iter().map(|row| median(row.figures.slice_rates())).fold(0.0, f64::max);
         Verdict::of(self.measured_dir.clone(), log, suitability, Durability::of(&self.place, evidence, fastest))
     }
@@ -455,7 +455,7 @@ impl Session {
             self.warn(format!("the rates are those of one writer; the disk does {writers} times as much"));
         }
 
-        // After a fall, only the repetition shows the lasting speed of single appends.
+        // If the rate fell, only the final measurement shows the lasting speed of single appends.
         let single = if assessment.fall.is_some() { &repeated } else { rows[0] };
         let suitability =
             Suitability::of_writers(single, rows[BATCHES.len() - 1], assessment.with_all(all_syncs::so_far()));

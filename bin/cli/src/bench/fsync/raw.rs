@@ -37,8 +37,8 @@ impl Method {
         }
     }
 
-    /// How the log writes and syncs with the `wal.sync` of this method. It differs from the raw
-    /// file in direct I/O, where several writes can share one sync.
+    /// The name of the calls that the log makes under this method's `wal.sync`. They differ from
+    /// the raw file's only for direct I/O, where the log lets several writes share one sync.
     pub(super) fn calls_of_log(self) -> &'static str {
         if self == Method::DirectDsync { "direct+fdatasync" } else { self.name() }
     }

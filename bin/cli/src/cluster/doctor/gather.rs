@@ -247,7 +247,7 @@ fn log_of(config: &NodeConfig) -> LogCondition {
 fn barred(config: &NodeConfig) -> Option<StartBlocker> {
     match check_may_start(config).err()? {
         StartError::Diverged { why, .. } => Some(StartBlocker::Diverged(why)),
-        // The marker file was denied, so nothing is known about it.
+        // Access to the marker file was denied, so its contents are unknown.
         StartError::Log { .. } => None,
         cause => Some(StartBlocker::InDoubt(cause.to_string())),
     }

@@ -83,7 +83,7 @@ impl Delivered {
         // that queue small.
         self.offset();
         let progress = &mut *self.progress();
-        // After a failed write, `expected` must stay ahead for good.
+        // After a failed write, `expected` must stay ahead of `written` for good.
         progress.expected += bytes as u64;
         for (end, next_offset) in ends {
             progress.ends.push_back(RecordEnd { position: progress.written + end as u64, next_offset });

@@ -52,7 +52,7 @@ impl<'a> GivenUp<'a> {
     pub(super) async fn watch(&mut self) -> CliResult {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
-            // The next check makes up for a failed one.
+            // If this check fails, the next one finds the dead letters that it missed.
             let _ = self.check().await;
         }
     }
@@ -95,7 +95,7 @@ impl<'a> GivenUp<'a> {
 }
 
 /// Fails if a dead letter of `cursor` in `letters` was too large for `--failed` to get. The queue
-/// of `--failed` has then made a dead letter of it in turn, which counts for as long as it exists.
+/// of `--failed` has then moved it to `STREAM/failed/failed`. The check fails while it is there.
 pub(super) async fn check_none_too_large(client: &Client, letters: &NamedStream, cursor: &str) -> CliResult {
     let info = letters.cursor(cursor).info().await?;
     if info.is_none_or(|info| info.failed == 0) {
@@ -106,14 +106,14 @@ pub(super) async fn check_none_too_large(client: &Client, letters: &NamedStream,
     let name = moved.name();
     let mut count = 0_u64;
     let visit = |_, outer: Letter| {
-        // `--failed` also passes the dead letters of other queues. Long metadata is not copied, and
-        // the owner is then unknown.
+        // `--failed` also comes across the dead letters of other queues. The inner letter names its
+        // queue, unless its metadata was too long to be copied.
         let inner = outer.meta.as_str().and_then(|meta| serde_json::from_str::<Letter>(meta).ok());
         let is_own = outer.cursor == cursor && inner.is_none_or(|inner| inner.cursor == cursor);
         count += u64::from(is_own && outer.error == TOO_LARGE);
     };
     match read_letters(&moved, Start::Beginning, visit).await {
-        // The right to a stream covers its dead letters, but not theirs.
+        // The right to a stream covers `STREAM/failed`, but not `STREAM/failed/failed`.
         Err(Failure::Error(error)) if error.code == ErrorCode::Forbidden => {
             warn(format_args!("some dead letters could not be delivered; ask an admin to look at {name}"));
         }

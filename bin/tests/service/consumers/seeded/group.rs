@@ -44,7 +44,7 @@ pub(super) struct Group {
 pub(super) struct Progress {
     /// The numbers of the handled records. A copier has handled a record once its output is stored.
     handled: BTreeSet<usize>,
-    /// The number before which each record is handled, or rightly skipped.
+    /// Each record below this number was handled, or was allowed to be skipped.
     pub(super) checked: usize,
     /// The number of running instances that accept losses.
     pub(super) accepting: usize,

@@ -18,7 +18,7 @@ use super::ledger::{Source, number_of};
 use super::{Round, TIMEOUT};
 use crate::findings::locked;
 
-/// The time after which a call is cancelled, so that the instance notices what the round wants.
+/// The time after which a call is cancelled, so that the instance notices a pause or a kill.
 const CALL_MAX: Duration = Duration::from_millis(300);
 
 pub(super) struct Instance<'a> {
@@ -75,7 +75,7 @@ impl<'a> Instance<'a> {
                 progress.accepted_until = Some(Instant::now());
             }
 
-            // Copiers without a lock defeat each other at once. A longer pause saves handshakes.
+            // Copiers without a lock conflict at once. A longer pause saves handshakes.
             let is_defeated = result.as_ref().is_err_and(|error| error.code() == ErrorCode::Conflict);
             let pause_max_ms = if is_defeated && self.group.mode == Mode::Copier { 2500 } else { 400 };
             if let Err(error) = result {

@@ -7,7 +7,7 @@
 //! - A group handles each record at least once and in order, or it is told of the loss.
 //! - A group that keeps its own position handles no record twice, and a group with `commit_with`
 //!   stores each output once.
-//! - Each error has a cause. An outage is none.
+//! - Each error is explained by a fault. An outage must cause no error.
 //! - All groups keep up while a node is cut off.
 
 mod cluster;
