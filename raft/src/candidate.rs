@@ -26,7 +26,7 @@ use crate::paths::SYNC_MAX_US;
 use crate::quorum::{self, Verdict};
 use crate::types::{LogId, Membership, NodeId, Role, Term, Tick};
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct Ballot {
     granted: BTreeSet<NodeId>,
     refused: BTreeSet<NodeId>,
@@ -53,12 +53,12 @@ impl Ballot {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Rival {
     /// The term for which a node with a longer log than this node's has last asked for pre-votes.
-    campaign: Term,
+    pub(crate) campaign: Term,
     /// The time of that request.
-    asked_at: Tick,
+    pub(crate) asked_at: Tick,
     /// The last entry of the candidate that has this node's vote in the current term, once that
     /// candidate is known to lack other votes.
-    chosen_last: Option<LogId>,
+    pub(crate) chosen_last: Option<LogId>,
     /// This node starts no election before this time, unless it votes or learns of a leader.
     pub(crate) awaited_until: Tick,
 }
@@ -80,7 +80,7 @@ impl Rival {
 }
 
 /// Two syncs, because a vote may queue behind another sync.
-const RIVAL_WAIT_US: u64 = 2 * SYNC_MAX_US;
+pub(crate) const RIVAL_WAIT_US: u64 = 2 * SYNC_MAX_US;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {

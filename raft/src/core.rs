@@ -23,11 +23,11 @@ use crate::types::{HardState, Index, LogId, Membership, NodeId, Role, Term, Tick
 #[derive(Debug, Clone)]
 pub struct Core {
     pub(crate) config: Config,
-    rng: Xoshiro256PlusPlus,
+    pub(crate) rng: Xoshiro256PlusPlus,
     pub(crate) now: Tick,
     pub(crate) outputs: VecDeque<Output>,
     /// Role, term and leader as last reported to the driver in `Output::Role`.
-    reported: ReportedRole,
+    pub(crate) reported: ReportedRole,
 
     pub(crate) hard: HardState,
     pub(crate) role: Role,
@@ -78,7 +78,7 @@ pub struct Core {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ReportedRole {
+pub(crate) struct ReportedRole {
     role: Role,
     term: Term,
     leader: Option<NodeId>,

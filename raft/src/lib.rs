@@ -65,6 +65,8 @@ mod config;
 mod core;
 mod deprecated;
 mod errors;
+#[cfg(feature = "all-tests")]
+mod fingerprint;
 mod follower;
 mod free_space;
 pub mod invariants;

@@ -29,11 +29,11 @@ pub(crate) struct Pending {
     pub(crate) covers: Index,
     pub(crate) hard_state: bool,
     /// When the write was handed to the driver.
-    issued: Tick,
+    pub(crate) issued: Tick,
     /// When the write was issued, or the disk last made progress towards it.
     pub(crate) started: Tick,
     /// How long a majority without this leader took to store the entries up to `last`.
-    others_us: Option<u64>,
+    pub(crate) others_us: Option<u64>,
 }
 
 /// The alarms raised and the actions taken during the current disk stall. They are reset when a

@@ -22,8 +22,8 @@ use crate::types::{LogId, NodeId, Role, Term, Tick};
 pub(crate) struct Transfer {
     pub(crate) to: NodeId,
     pub(crate) deadline: Tick,
-    began_in: Term,
-    timeout_now_sent: bool,
+    pub(crate) began_in: Term,
+    pub(crate) timeout_now_sent: bool,
 }
 
 impl Core {
