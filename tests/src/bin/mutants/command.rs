@@ -32,6 +32,15 @@ impl Command {
         Ok(Command { target, arguments: words(arguments) })
     }
 
+    /// The command that runs one scenario of the core's bounded search.
+    pub(crate) fn search(scenario: &str) -> Result<Command> {
+        Command::parse(&format!("cargo test {SEARCH} -- --exact {scenario}"))
+    }
+
+    pub(crate) fn is_search(&self) -> bool {
+        matches!(&self.target, Target::Test(selection) if selection.join(" ") == SEARCH)
+    }
+
     pub(crate) fn is_simulator(&self) -> bool {
         matches!(self.target, Target::Simulator(_))
     }
@@ -54,6 +63,11 @@ pub(crate) fn violation(output: &str) -> Option<(u64, &str)> {
     })
 }
 
+/// The property of the violation in the search's output.
+pub(crate) fn search_violation(output: &str) -> Option<&str> {
+    output.lines().find_map(|line| Some(line.strip_prefix("violation: ")?.split_once(" does not hold after ")?.0))
+}
+
 /// Whether the simulator printed a summary without violations.
 pub(crate) fn is_clean(output: &str) -> bool {
     let mut summaries = output.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
@@ -66,6 +80,9 @@ pub(crate) fn tests_passed(output: &str) -> bool {
     summary.is_some_and(|summary| summary.starts_with("ok. ") && !summary.starts_with("ok. 0 passed"))
 }
 
+/// The arguments of cargo that select the core's bounded search.
+const SEARCH: &str = "-p graven-raft --features all-tests --test search";
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -76,6 +93,12 @@ mod tests {
         assert!(!tests_passed("test result: ok. 0 passed; 0 failed; 12 filtered out"));
         assert!(!tests_passed("test result: FAILED. 1 passed; 1 failed"));
         assert!(!tests_passed("error: Unrecognized option"));
+    }
+
+    #[test]
+    fn a_search_that_fails_without_a_violation_has_found_nothing() {
+        assert_eq!(search_violation("violation: durability does not hold after 3 steps: detail\n"), Some("durability"));
+        assert_eq!(search_violation("the search figure_8 does not reach its goal\n"), None);
     }
 
     #[test]

@@ -42,6 +42,9 @@ struct Arguments {
     /// Select only mutants that the simulator must find. They share one build.
     #[arg(long)]
     simulator: bool,
+    /// Select only the runs of the core's bounded search, NAME.search. They share one build.
+    #[arg(long, conflicts_with = "simulator")]
+    search: bool,
     /// Time limit of each command, without its build.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     timeout: u64,
@@ -65,6 +68,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     let mut mutants = Mutant::all(&sources)?;
     if arguments.simulator {
         mutants.retain(|mutant| mutant.command.is_simulator());
+    }
+    if arguments.search {
+        mutants.retain(|mutant| mutant.command.is_search());
     }
     if arguments.names == ["list"] {
         mutants.iter().for_each(|mutant| println!("{}", mutant.name));

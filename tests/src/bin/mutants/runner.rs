@@ -90,6 +90,16 @@ impl<'a> Runner<'a> {
                 self.confirm_violation(mutant, unchanged, seed, property)?;
                 format!("seed {seed}, {property}")
             }
+            (Baseline::Tests(_), _) if mutant.command.is_search() => match command::search_violation(&output) {
+                Some(property) if mutant.found_by == [property] => format!("the search, {property}"),
+                _ => {
+                    return Err(format!(
+                        "the search found no violation of {}; see {}",
+                        mutant.found_by[0],
+                        log.display()
+                    ));
+                }
+            },
             (Baseline::Tests(_), _) if status.code() == Some(TEST_FAILED) => "its test".to_owned(),
             _ => return Err(format!("the command found nothing ({status}); see {}", log.display())),
         };
