@@ -51,6 +51,36 @@ fn leadership_goes_to_a_follower_with_free_space() {
 }
 
 #[test]
+fn a_full_follower_is_no_successor_although_its_log_is_the_longest() {
+    let mut cluster = Cluster::new(5, 1);
+    let (leader, others) = cluster.elect_and_others();
+    full(&mut cluster, others[0], true);
+    for &node in &others[1..] {
+        cluster.set_sync(node, 40 * MS);
+    }
+    cluster.propose(leader).unwrap();
+    cluster.run_for(10 * MS);
+
+    full(&mut cluster, leader, true);
+    assert!(cluster.core(leader).transferring().is_some_and(|to| to != n(others[0])));
+}
+
+#[test]
+fn a_full_leader_accepts_a_trim_between_two_attempts_to_hand_over() {
+    let (mut cluster, leader, others) = cluster_of_three(4);
+    for &node in &others {
+        cluster.set_sync(node, 3_600_000 * MS);
+    }
+    cluster.propose(leader).unwrap();
+    full(&mut cluster, leader, true);
+
+    cluster.run_for(200 * MS);
+    assert!(cluster.propose_meta(leader, EntryMeta::plain(EntryKind::Trim, 100)).is_ok());
+    cluster.run_for(200 * MS);
+    assert!(cluster.core(leader).transferring().is_some(), "the second attempt");
+}
+
+#[test]
 fn a_leader_stays_when_no_quorum_has_free_space() {
     let (mut cluster, leader, others) = cluster_of_three(2);
     let term = cluster.core(leader).term();

@@ -35,3 +35,5 @@ mod slow_disks;
 mod snapshot;
 #[cfg(test)]
 mod transfer;
+#[cfg(test)]
+mod waits;

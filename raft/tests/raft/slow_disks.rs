@@ -60,6 +60,24 @@ fn a_vote_counts_after_the_candidates_timeout() {
 }
 
 #[test]
+fn a_late_vote_resumes_the_candidacy_so_that_pre_votes_start_no_new_term() {
+    let mut core = core_of(5, &[1], hard(1));
+    core.tick(Tick(SECOND));
+    core.receive(Tick(SECOND), n(2), PRE_VOTE);
+    core.receive(Tick(SECOND), n(3), PRE_VOTE);
+    let outputs = drain(&mut core);
+    sync(&mut core, Tick(SECOND), &outputs);
+    core.tick(LATE);
+
+    core.receive(LATE, n(2), VOTE);
+    for voter in [2, 4] {
+        core.receive(LATE, n(voter), Message::PreVoteReply { term: Term(2), campaign: Term(3), granted: true });
+    }
+    core.receive(LATE, n(3), VOTE);
+    assert_eq!((core.role(), core.term()), (Role::Leader, Term(2)));
+}
+
+#[test]
 fn a_ballot_closes_when_the_candidate_learns_of_a_leader() {
     assert!(!wins_after(|core| {
         core.receive(LATE, n(5), Message::Heartbeat { term: Term(2), commit: Index(0), round: 1 });
@@ -224,6 +242,37 @@ fn a_stalled_leader_stays_unless_a_majority_is_twice_as_fast() {
 }
 
 #[test]
+fn a_stalled_leader_has_a_successor_without_an_election_timeout() {
+    let (mut cluster, leader, _) = with_syncs(20 * SECOND, MS);
+    cluster.propose(leader).unwrap();
+    cluster.run_for(SECOND + 100 * MS);
+
+    assert!(cluster.leader().is_some_and(|next| next != leader));
+}
+
+#[test]
+fn the_only_voter_stays_leader_while_its_disk_hangs() {
+    let mut cluster = Cluster::new(1, 5);
+    let leader = cluster.elect();
+    cluster.set_sync(leader, 20 * SECOND);
+    cluster.propose(leader).unwrap();
+
+    assert!(!cluster.run_while(10 * SECOND, |cluster| cluster.leader().is_none()));
+}
+
+#[test]
+fn a_node_does_not_stand_while_its_disk_is_stalled() {
+    let mut core = core_of(3, &[1], hard(1));
+    core.receive_append(Tick(0), n(2), head(1, id(1, 1), 0), vec![entry(2, 1)]);
+    core.tick(LATE);
+    assert_eq!(core.role(), Role::Follower);
+
+    core.durable(LATE, Term(1), Index(2));
+    core.tick(LATE.after(SECOND));
+    assert_eq!(core.role(), Role::PreCandidate);
+}
+
+#[test]
 fn an_append_that_a_follower_syncs_is_not_taken_for_lost() {
     let (mut cluster, leader, _) = with_syncs(MS, 2 * SECOND);
     let last = cluster.propose(leader).unwrap().index;
@@ -324,6 +373,23 @@ fn a_node_that_has_given_way_lets_the_others_go_first_for_a_bounded_time() {
     assert!(!stands_after(60 * SECOND, 9 * SECOND));
     assert!(stands_after(60 * SECOND, 11 * SECOND));
     assert!(stands_after(100 * SECOND, SECOND));
+}
+
+#[test]
+fn a_node_that_has_given_way_accepts_no_transfer_for_a_bounded_time() {
+    let takes_over_after = |us: u64| {
+        let mut core = core_of(3, &[1], hard(1));
+        let gave_way = starve(&mut core, &[2, 3], |_, _, _| heartbeat_reply(0, false)).expect("nothing arrives");
+        core.receive(gave_way, n(2), Message::Heartbeat { term: Term(3), commit: Index(0), round: 1 });
+        let outputs = drain(&mut core);
+        sync(&mut core, gave_way, &outputs);
+
+        core.receive(gave_way.after(us), n(2), Message::TimeoutNow { term: Term(3), last: core.last_id() });
+        core.role() == Role::Candidate
+    };
+
+    assert!(!takes_over_after(89 * SECOND));
+    assert!(takes_over_after(91 * SECOND));
 }
 
 /// Checks an election among five nodes in a chain of two majorities, which share the middle node.

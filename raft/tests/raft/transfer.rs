@@ -46,6 +46,18 @@ fn a_failed_transfer_ends_at_its_deadline() {
     assert!(cluster.told(leader).contains(&Output::TransferDone { to: n(others[0]), ok: false }));
 }
 
+/// Thesis 4.2.2.
+#[test]
+fn a_removed_leader_has_a_successor_without_an_election_timeout() {
+    let mut cluster = Cluster::new(3, 1);
+    let (leader, others) = cluster.elect_and_others();
+    let membership = Some(Membership::of_voters(others.into_iter().map(n)));
+    cluster.propose_meta(leader, EntryMeta { kind: EntryKind::Membership, bytes: 100, membership }).unwrap();
+    cluster.run_for(100 * MS);
+
+    assert!(cluster.leader().is_some_and(|next| next != leader));
+}
+
 /// A request to take over is ignored if the leader has appended more since.
 #[test]
 fn a_target_that_is_not_at_the_leaders_end_does_not_stand() {
