@@ -205,6 +205,7 @@ impl Core {
             self.withdraw_candidacy();
             self.rival.chosen_last = Some(last);
             self.rival.awaited_until = self.now.after(RIVAL_WAIT_US);
+            self.restart_election_timer();
         }
     }
 

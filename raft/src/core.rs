@@ -369,7 +369,10 @@ impl Core {
         };
 
         let timeout = self.rng.random_range(min_us.max(1)..2 * min_us.max(1));
-        self.election_due = self.now.after(timeout);
+
+        // Nodes that wait for the same rival would otherwise all stand when that wait ends.
+        let after_wait = self.rival.awaited_until.after(timeout - min_us);
+        self.election_due = self.now.after(timeout).max(after_wait);
     }
 
     pub(crate) fn set_commit(&mut self, index: Index) {

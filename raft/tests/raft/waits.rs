@@ -1,6 +1,8 @@
 //! The ends and the exceptions of a node's waits for another candidate. `slow_disks.rs` shows the
 //! duels that these waits prevent.
 
+use std::collections::BTreeSet;
+
 use graven_raft::*;
 
 use crate::harness::*;
@@ -94,5 +96,22 @@ fn a_voter_gives_its_candidate_a_whole_timeout_after_the_sync_of_its_vote() {
         sync(&mut core, Tick(140 * MS), &outputs);
 
         assert!(stands_at(core) >= Tick(290 * MS), "seed {seed}");
+    }
+}
+
+/// Otherwise they would all stand at once, and split the votes.
+#[test]
+fn nodes_that_wait_for_the_same_candidate_stand_at_different_times() {
+    let standing_by = |seed| {
+        let mut core = voter(seed);
+        hear(&mut core, Tick(0), asks_again(id(1, 1)));
+        core
+    };
+
+    for waiting in [waiting_for_longer_log, standing_by] {
+        let times: BTreeSet<u64> = (0..10).map(|seed| stands_at(waiting(seed)).0).collect();
+
+        assert_eq!(times.len(), 10, "{times:?}");
+        assert!(times.iter().all(|time| (4 * SECOND..4_150 * MS).contains(time)), "{times:?}");
     }
 }
