@@ -7,16 +7,27 @@
 //! so that nodes that still hear it can vote for a candidate of the connected majority (thesis
 //! 6.2).
 //!
-//! A vote takes two syncs, which may outlast any election timeout. So a timeout discards no votes:
-//! the candidate asks for pre-votes again, but keeps its ballot open. The ballot closes when the
-//! node leads, learns of a leader, abstains, or its term or membership changes. And a node refuses
-//! pre-votes while it syncs a vote, so that no new term overtakes that vote.
+//! # Slow disks
 //!
-//! A candidate with a slow disk is silent while it syncs its own vote. A faster node with a shorter
-//! log could overtake it in every term, and lose each one to it in turn while a third disk syncs.
-//! So the faster node waits for the request of such a [`Rival`]. And if the candidate that has its
-//! vote asks again, it lets the slow votes for that candidate arrive: it neither stands nor grants
-//! a pre-vote to another node, unless that one has a longer log than the candidate.
+//! An election takes two syncs in a row: the candidate's own vote, and then the voter's. They may
+//! outlast any election timeout, and a new term voids all votes that are still being synced. Four
+//! rules let such an election finish:
+//!
+//! 1. **Late votes count.** A candidate that times out asks for pre-votes again, but keeps its
+//!    [`Ballot`] open, and a late vote makes it a candidate again. The ballot closes when the node
+//!    wins, loses, learns of a leader, abstains, installs a checkpoint, or enters a new term.
+//! 2. **A node refuses pre-votes while it syncs a vote**, so that no new term voids that vote.
+//! 3. **A node waits for a candidate with a longer log.** Suppose that A has a slow disk and the
+//!    longer log, and B a fast disk. A is silent while it syncs its own vote, so B times out and
+//!    starts the next term. A refuses to vote for B's shorter log, and starts another term before
+//!    a slow third node has synced its vote for B. This could repeat for ever. So when B learns
+//!    that A's term has begun, it does not stand until [`RIVAL_WAIT_US`] after A's last pre-vote.
+//! 4. **A voter stands by its candidate.** If the candidate asks for pre-votes again, it is alive
+//!    and still lacks votes. For [`RIVAL_WAIT_US`], the voter then does not stand, and grants
+//!    pre-votes only to that candidate and to nodes with a longer log than the candidate's.
+//!
+//! Only the first rule touches safety: the votes of a ballot must be counted in the term and among
+//! the members for which they were requested. The others only delay elections.
 
 use std::collections::BTreeSet;
 
@@ -26,6 +37,7 @@ use crate::paths::SYNC_MAX_US;
 use crate::quorum::{self, Verdict};
 use crate::types::{LogId, Membership, NodeId, Role, Term, Tick};
 
+/// The answers to one request for votes or pre-votes.
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct Ballot {
     granted: BTreeSet<NodeId>,
@@ -49,37 +61,37 @@ impl Ballot {
     }
 }
 
-/// The candidates that this node does not overtake.
+/// The state of this node's waits for another candidate: rules 3 and 4 of this module.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Rival {
-    /// The term for which a node with a longer log than this node's has last asked for pre-votes.
+    /// The term in the latest pre-vote request from a node with a longer log.
     pub(crate) campaign: Term,
-    /// The time of that request.
+    /// When the pre-vote request for `campaign` arrived.
     pub(crate) asked_at: Tick,
-    /// The last entry of the candidate that has this node's vote in the current term, once that
-    /// candidate is known to lack other votes.
+    /// The last entry of the candidate that this node stands by, or has stood by in this term.
     pub(crate) chosen_last: Option<LogId>,
     /// This node starts no election before this time, unless it votes or learns of a leader.
     pub(crate) awaited_until: Tick,
 }
 
 impl Rival {
-    /// Waits for the rival's request for votes, if `term` is the one that it has asked for.
+    /// Handles a new term. Starts a wait if a node with a longer log has asked for pre-votes for
+    /// `term`, and otherwise ends any wait.
     ///
-    /// The wait counts from the rival's last pre-vote, because its sync began then. So a node that
-    /// has stood by that candidate already does not wait a second time.
+    /// The wait counts from the pre-vote request, because the candidate's sync began then. If the
+    /// same request made this node stand by the candidate, the two waits therefore end together.
     pub(crate) fn on_term(&mut self, now: Tick, term: Term) {
         self.chosen_last = None;
         self.awaited_until = if term == self.campaign { self.asked_at.after(RIVAL_WAIT_US) } else { now };
     }
 
-    /// Whether this node waits for its candidate, whose log is at least as up to date as `last`.
+    /// Whether this node stands by a candidate whose log is at least as up to date as `last`.
     fn outranks(&self, now: Tick, last: LogId) -> bool {
         now < self.awaited_until && self.chosen_last.is_some_and(|chosen_last| chosen_last >= last)
     }
 }
 
-/// Two syncs, because a vote may queue behind another sync.
+/// The longest wait for another candidate: two syncs, because a vote may queue behind another sync.
 pub(crate) const RIVAL_WAIT_US: u64 = 2 * SYNC_MAX_US;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +117,7 @@ impl Core {
             && self.now >= self.campaigns_from()
     }
 
-    /// The end of the time in which this node leaves the election to others.
+    /// The earliest time for an election, after a wait for a rival or after giving way.
     pub(crate) fn campaigns_from(&self) -> Tick {
         self.handicap.campaigns_from.max(self.rival.awaited_until)
     }
@@ -194,10 +206,10 @@ impl Core {
         self.send(from, Message::PreVoteReply { term: self.hard.term, campaign, granted });
     }
 
-    /// Gives this node's candidate, whose log ends with `last`, time for the votes that it lacks.
-    /// That happens only once in a term, because those votes may never come.
+    /// Stands by the candidate that has this node's vote, and whose log ends with `last`. A node
+    /// does so only once in a term, because the candidate's missing votes may never come.
     fn maybe_await_other_votes(&mut self, last: LogId) {
-        // A former leader of this term has an entry of it.
+        // A candidate with an entry of this term has led it already, and needs no more votes.
         let has_not_led = last.term < self.hard.term;
         let may_win = has_not_led && self.leader.is_none() && self.is_up_to_date(last);
 
@@ -224,7 +236,7 @@ impl Core {
         }
 
         if deserves_vote && self.hard.vote == Some(from) {
-            // Pre-votes that are still on their way would start a term that voids this vote.
+            // Late answers to this node's own pre-vote would start a term that voids this vote.
             self.withdraw_candidacy();
             self.rival = Rival::default();
             self.restart_election_timer();
@@ -283,7 +295,8 @@ impl Core {
         }
     }
 
-    /// Returns to the election of the current term, which a late vote has shown to be going on.
+    /// Turns a pre-candidate back into the candidate of the current term, after a late vote. More
+    /// votes may follow, and answers to the pre-vote would start a term that voids them.
     fn resume_candidacy(&mut self) {
         self.role = Role::Candidate;
         self.restart_election_timer();

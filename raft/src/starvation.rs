@@ -5,27 +5,33 @@
 //! got no byte of them for [`STARVED_US`]. The leader steps down if starving followers block every
 //! quorum, while the followers that answer could form one without it.
 //!
-//! If too few answer, the others are probably down, and stepping down would only interrupt reads.
-//! But they may just be unable to connect over the bad link, so the leader tries it after
-//! [`STARVED_ALONE_US`].
+//! If the followers that answer cannot form a quorum, the silent ones are probably down, and
+//! stepping down would only interrupt reads. But a silent follower may just be unable to connect
+//! over the bad link. So the leader steps down in that case too, after [`STARVED_ALONE_US`].
+//!
+//! The former leader has the longest log, and would win the next election. So it gets a
+//! [`Handicap`], which delays its candidacy. Neither rule touches safety.
 //!
 //! One large entry can take minutes on a slow link, and only the driver sees its bytes arrive. So
-//! the rule applies only to drivers that call both methods here.
+//! a leader gives way only if its driver calls [`Core::bytes_delivered`] and
+//! [`Core::maybe_give_way_for_links`].
 
 use crate::core::Core;
 use crate::progress::{Progress, ProgressState};
 use crate::quorum;
 use crate::types::{NodeId, Role, Tick};
 
-/// Much longer than the retransmissions on the longest path that a cluster supports.
+/// How long a follower may get no byte of its missing entries before it counts as starving. This is
+/// much longer than the retransmissions on the longest path that a cluster supports.
 const STARVED_US: u64 = 10_000_000;
-/// The same, if the leader knows of no majority without it.
+/// Replaces [`STARVED_US`] if the followers that answer cannot form a quorum without the leader.
 const STARVED_ALONE_US: u64 = 60_000_000;
-/// How long a node that has given way leaves an election to the others. Its log is the longest, so
-/// it would win again, and the others need some syncs.
+/// How long a node that has given way does not stand for election. The other nodes need this time
+/// to elect one of themselves, if their disks are slow.
 const CAMPAIGN_PAUSE_US: u64 = 10_000_000;
-/// How long after giving way that pause applies, also to transfers. It outlasts the term of a
-/// successor with bad links, so that two such nodes do not take turns for ever.
+/// How long after giving way each message of a leader restarts [`CAMPAIGN_PAUSE_US`], so that the
+/// node also refuses transfers. A successor with bad links gives way within this time, so a third
+/// node gets its turn, and two nodes with bad links do not alternate for ever.
 const HELD_BACK_US: u64 = 90_000_000;
 
 /// The delay of a node's campaigns after it has given way.
@@ -33,11 +39,13 @@ const HELD_BACK_US: u64 = 90_000_000;
 pub(crate) struct Handicap {
     /// The node starts no election before this time.
     pub(crate) campaigns_from: Tick,
+    /// From this time on, a leader's message does not restart the pause.
     ends: Tick,
 }
 
 impl Handicap {
-    /// Restarts the pause, because the cluster has a leader now.
+    /// Restarts the pause at a leader's message, so that the pause also covers the election after
+    /// that leader's term.
     pub(crate) fn on_leader(&mut self, now: Tick) {
         if now < self.ends {
             self.campaigns_from = now.after(CAMPAIGN_PAUSE_US);
@@ -93,10 +101,12 @@ impl Core {
         !quorum::agreed(membership, |node| node == self.config.id || ready(node).is_some_and(is_fed))
     }
 
+    /// Whether `follower` answers heartbeats and has disk space.
     fn is_ready(&self, follower: &Progress) -> bool {
         self.is_alive(follower) && !follower.full
     }
 
+    /// Whether `follower` lacks entries, and is not busy with a sync or a checkpoint.
     fn awaits_entries(&self, follower: &Progress) -> bool {
         let stored = follower.matched.max(follower.last_acked);
         let has_work = follower.received > stored || follower.state == ProgressState::Snapshot;
