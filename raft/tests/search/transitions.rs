@@ -3,7 +3,7 @@
 //! A few states of single nodes combine to very many states of the cluster. So nodes and inputs get
 //! numbers, the core runs once for each pair of them, and the search handles only the numbers.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 
 use graven_raft::invariants;
@@ -18,8 +18,6 @@ pub(crate) struct Transitions {
     /// The first node that was seen with each fingerprint.
     nodes: Vec<Node>,
     node_keys: FastMap<u64, NodeKey>,
-    /// The last node that was seen with a known fingerprint, for [`Transitions::check_merges`].
-    merged: FastMap<NodeKey, Node>,
     inputs: Vec<Input>,
     input_ids: HashMap<Input, InputId>,
     outcomes: Vec<Result<Effect, Box<Violation>>>,
@@ -45,7 +43,6 @@ impl Transitions {
             bounds,
             nodes: Vec::new(),
             node_keys: FastMap::default(),
-            merged: FastMap::default(),
             inputs: Vec::new(),
             input_ids: HashMap::new(),
             outcomes: Vec::new(),
@@ -59,8 +56,6 @@ impl Transitions {
 
         if key == unused {
             self.nodes.push(node);
-        } else if key.0.is_multiple_of(MERGE_SAMPLE) {
-            self.merged.insert(key, node);
         }
         key
     }
@@ -90,11 +85,31 @@ impl Transitions {
         self.outcomes[at as usize].as_ref().map_err(Box::as_ref)
     }
 
-    /// Checks the fingerprint on a sample: two nodes that it has merged must react alike to each
-    /// input that the search has tried. Otherwise the search would have missed states.
+    /// Checks the fingerprint on a sample of node states. All nodes that it has merged into one of
+    /// them must react alike to each input. Otherwise the search would have missed states.
     pub(crate) fn check_merges(&self) {
-        for &(key, input) in self.outcome_at.keys() {
-            let Some(merged) = self.merged.get(&key) else { continue };
+        let spacing = self.nodes.len().div_ceil(MERGE_SAMPLE) as u32;
+        let is_sampled = |key: NodeKey| key.0.is_multiple_of(spacing);
+
+        let mut tried: FastMap<NodeKey, Vec<InputId>> = FastMap::default();
+        for &(key, input) in self.outcome_at.keys().filter(|(key, _)| is_sampled(*key)) {
+            tried.entry(key).or_default().push(input);
+        }
+
+        let mut compared = HashSet::new();
+        for (&(before, input), &at) in &self.outcome_at {
+            let Ok(effect) = &self.outcomes[at as usize] else { continue };
+            let Some(inputs) = tried.get(&effect.next) else { continue };
+
+            let (merged, _) = react(self.node(before), self.input(input)).expect("the core is deterministic");
+            if compared.insert((effect.next, format!("{:?}", merged.core))) {
+                self.check_reactions(effect.next, &merged, inputs);
+            }
+        }
+    }
+
+    fn check_reactions(&self, key: NodeKey, merged: &Node, inputs: &[InputId]) {
+        for &input in inputs {
             let input = self.input(input);
             let reaction = |node| react(node, input).ok().map(|(next, sent)| (next.fingerprint(), sent));
 
@@ -121,7 +136,7 @@ impl Transitions {
 
     /// An estimate of the memory in use.
     pub(crate) fn bytes(&self) -> usize {
-        (self.nodes.len() + self.merged.len()) * NODE_BYTES + self.outcomes.len() * OUTCOME_BYTES
+        self.nodes.len() * NODE_BYTES + self.outcomes.len() * OUTCOME_BYTES
     }
 }
 
@@ -161,8 +176,8 @@ impl Hasher for Multiplier {
     }
 }
 
-/// One in this many node states is checked for a wrong merge, which triples its cost.
-const MERGE_SAMPLE: u32 = 8;
+/// The most node states of a search that are checked for wrong merges. No small search has more.
+const MERGE_SAMPLE: usize = 1_000;
 /// A node with its allocations, and its share of tables that have just doubled.
 const NODE_BYTES: usize = 4_000;
 /// An outcome with its messages, and its share of tables that have just doubled.

@@ -42,7 +42,7 @@ struct Arguments {
     /// Select only mutants that the simulator must find. They share one build.
     #[arg(long)]
     simulator: bool,
-    /// Select only the runs of the core's bounded search, NAME.search. They share one build.
+    /// Select only the runs of the core's bounded search. They share one build.
     #[arg(long, conflicts_with = "simulator")]
     search: bool,
     /// Time limit of each command, without its build.

@@ -33,9 +33,6 @@ impl Mutant {
         let (head, diff) = text.split_at(text.find("\n--- ").ok_or("there is no diff after the head")? + 1);
         let field = |label: &str| head.lines().find_map(|line| line.strip_prefix(label));
         let command = Command::parse(field("Command: ").ok_or("the head has no line `Command: `")?)?;
-        if command.is_search() {
-            return Err("the search belongs in a line `Search: `".to_owned());
-        }
         let found_by: Vec<String> =
             field("Found by: ").iter().flat_map(|list| list.split(", ")).map(str::to_owned).collect();
         if found_by.is_empty() == command.is_simulator() {

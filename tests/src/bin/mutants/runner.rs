@@ -90,7 +90,7 @@ impl<'a> Runner<'a> {
                 self.confirm_violation(mutant, unchanged, seed, property)?;
                 format!("seed {seed}, {property}")
             }
-            (Baseline::Tests(_), _) if mutant.command.is_search() => match command::search_violation(&output) {
+            (Baseline::Tests(_), _) if !mutant.found_by.is_empty() => match command::search_violation(&output) {
                 Some(property) if mutant.found_by == [property] => format!("the search, {property}"),
                 _ => {
                     return Err(format!(
