@@ -9,45 +9,71 @@ use std::io;
 
 use crate::error::{OpenError, SegmentId};
 use crate::format::{segment_name, segment_of};
-use crate::inspect::{self, Inspection};
-use crate::open::{Surveyed, check_unlocked, io_at, list_segments, lock, survey};
+use crate::inspect;
+use crate::open::replay::Replay;
+use crate::open::{Surveyed, check_unlocked, identify, io_at, judge, list_segments, lock, replay_all, survey};
 use crate::repair::TolerantDisk;
 use crate::storage::disk::{Disk, LockError, WriteMode, remove_if_there};
+use crate::types::{LogBase, Options};
 
 /// The segment files before the one with which a log begins. The default is no file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Leftovers {
     first_kept: u64,
+    is_rest_damaged: bool,
+}
+
+/// Files that may be leftovers, and the beginning of the log without them.
+#[derive(Debug, Clone, Copy)]
+pub struct Candidates {
+    /// The files.
+    pub leftovers: Leftovers,
+    /// The cluster that owns the log.
+    pub cluster: u128,
+    /// The entry just before the first one of the remaining log.
+    pub base: LogBase,
 }
 
 impl Leftovers {
-    /// Looks for the files without which a damaged, closed log opens undamaged, and begins no later
-    /// than after entry `released`. Returns them, and the rest of the log. Changes nothing.
+    /// Looks for the files without which a damaged, closed log opens, or is intact up to a later
+    /// point, and begins no later than after entry `released`. Changes nothing.
     ///
     /// # Errors
     /// A file of the damaged log cannot be read.
-    pub fn candidates<D: Disk>(disk: &D, released: u64) -> Result<Option<(Leftovers, Inspection)>, OpenError> {
+    pub fn candidates<D: Disk>(disk: &D, released: u64) -> Result<Option<Candidates>, OpenError> {
         let is_damaged = inspect::scan(disk).map_or_else(|error| error.is_damage(), |log| !log.damage.is_empty());
         if !is_damaged || check_unlocked(disk).is_err() {
             return Ok(None);
         }
 
         let surveyed = survey(&TolerantDisk::new(disk.clone()), &list_segments(disk)?)?;
-        let begins_in_time =
-            |file: &&Surveyed| file.is_own() && file.good().is_some_and(|opening| opening.base.index <= released);
-        for first in surveyed.iter().skip(1).rev().filter(begins_in_time) {
-            let leftovers = Leftovers { first_kept: first.id };
-            match inspect::scan(&leftovers.hide(disk.clone())) {
-                Ok(rest) if rest.damage.is_empty() && rest.base.index <= released => {
-                    return Ok(Some((leftovers, rest)));
-                }
+        let openings = surveyed.iter().skip(1).filter(|file| file.is_own()).filter_map(Surveyed::good);
+        for first in openings.rev().filter(|opening| opening.base.index <= released) {
+            let mut leftovers = Leftovers { first_kept: first.segment, is_rest_damaged: false };
+            let rest = leftovers.hide(disk.clone());
+            let base = match inspect::scan(&rest) {
+                Ok(log) if log.damage.is_empty() => log.base,
                 // The segment may supersede entries of its predecessor, which must then stay too.
-                Err(OpenError::WrongChain { .. }) => {}
+                Err(OpenError::WrongChain { .. }) => continue,
                 Err(error) if !error.is_damage() => return Err(error),
-                _ => break,
-            }
+                // The earlier segments lead to this one, so they are part of the damaged log.
+                _ if first_damage(&rest)? == first_damage(&Leftovers::default().hide(disk.clone()))? => break,
+                _ => {
+                    leftovers.is_rest_damaged = true;
+                    first.base
+                }
+            };
+
+            let candidates = Candidates { leftovers, cluster: first.identity.cluster, base };
+            return Ok((base.index <= released).then_some(candidates));
         }
         Ok(None)
+    }
+
+    /// Whether the log has damage of its own after the leftovers.
+    #[must_use]
+    pub fn is_rest_damaged(self) -> bool {
+        self.is_rest_damaged
     }
 
     /// The segment with which the log begins; `None` if there are no leftovers.
@@ -74,6 +100,18 @@ impl Leftovers {
             remove_if_there(disk, &segment_name(id)).map_err(io_at("remove", id, 0))?;
         }
         disk.sync_dir().map_err(io_at("sync", 0, 0))
+    }
+}
+
+/// Describes the first damage that keeps the log from opening; `None` if there is none.
+fn first_damage<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
+    let disk = TolerantDisk::new(disk.clone());
+    let surveyed = survey(&disk, &list_segments(&disk)?)?;
+    let verdicts = judge(&surveyed, &identify(&surveyed, &Options::default())?);
+
+    match replay_all(&disk, &surveyed, &verdicts, &mut Replay::new(&disk)) {
+        Err(error) if error.is_damage() => Ok(Some(error.to_string())),
+        replayed => replayed.map(|()| None),
     }
 }
 

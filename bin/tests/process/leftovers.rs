@@ -2,10 +2,11 @@
 //! `tests/operations/copies.py` copies real nodes.
 
 use graven_frame::Chain;
-use graven_node::internals::open_without_leftovers;
+use graven_node::internals::{find_leftovers, open_without_leftovers};
 use graven_snapshot::Checkpoint;
+use graven_wal::salvage::{Consent, salvage};
 use graven_wal::sim::SimDisk;
-use graven_wal::{Disk, DiskFile, HardState, Identity, LogBase, Options, Wal, WriteMode};
+use graven_wal::{Disk, DiskFile, HardState, Identity, LogBase, Options, Wal, WriteMode, inspect};
 
 const CLUSTER: u128 = 7;
 const VOTE: HardState = HardState { term: 3, vote: Some(2) };
@@ -129,5 +130,25 @@ fn segments_stay_if_a_live_one_is_missing() {
 
         copied.disk.remove(&format!("{:016x}.seg", first_live.0 + distance)).expect("removed");
         copied.assert_refused();
+    }
+}
+
+#[test]
+fn a_salvage_beside_leftovers_keeps_the_entries_before_the_damage() {
+    for between in [1, 4, 8, 12, 40] {
+        let copied = Copied::after(between);
+        let disk = &copied.disk;
+        let mut entries = inspect::entries(disk).expect("listed").flatten();
+        let last = entries.find(|entry| entry.header.index == copied.last_index).expect("the last entry");
+        let file = disk.open(&format!("{}.seg", last.segment), Some(WriteMode::Buffered)).expect("opens");
+        file.write_at(last.at + 1000, b"rot").and_then(|()| file.sync_data()).expect("written");
+        copied.assert_refused();
+
+        let leftovers = find_leftovers(disk).expect("readable");
+        salvage(&leftovers.hide(disk.clone()), Consent::AcceptDataLoss).expect("salvaged");
+
+        let (_, log) = open_without_leftovers(disk.clone(), options()).expect("opens");
+        assert!(log.base.index <= copied.released.index);
+        assert_eq!((log.last_index, log.hard_state), (copied.last_index - 1, VOTE), "{between} entries");
     }
 }

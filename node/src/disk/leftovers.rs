@@ -4,16 +4,18 @@
 //! The segments before some point are leftovers if the log is damaged with them, and all of this
 //! holds:
 //!
-//! - the rest of the log opens undamaged;
-//! - it begins no later than the file `released` says;
+//! - the rest of the log begins no later than the file `released` says;
 //! - a checkpoint at or after the released entry matches its chain.
 //!
 //! `released` alone proves nothing: the installation of a checkpoint writes that file before it
 //! resets the log, and until then the older segments are needed.
+//!
+//! Leftovers are deleted only if the rest opens undamaged. Otherwise they are ignored, so that a
+//! repair cuts the log at its own damage, and not before all live records.
 
 use graven_snapshot::{Checkpoint, CheckpointError};
-use graven_wal::inspect::{self, Inspection};
-use graven_wal::leftovers::Leftovers;
+use graven_wal::inspect;
+use graven_wal::leftovers::{Candidates, Leftovers};
 use graven_wal::{Disk, LogBase, OpenError, Options, Recovered, SegmentId, Wal};
 use tracing::warn;
 
@@ -28,7 +30,7 @@ pub fn open_without_leftovers<D: Disk>(disk: D, options: Options) -> Result<(Wal
     };
 
     let leftovers = find_leftovers(&disk)?;
-    let Some(first) = leftovers.first_kept() else { return Err(damage) };
+    let Some(first) = leftovers.first_kept().filter(|_| !leftovers.is_rest_damaged()) else { return Err(damage) };
     leftovers.delete(&disk)?;
     warn!("deleted the segments before {first}: the log had released them, and a copy of its directory had kept them");
     Wal::open(disk, options)
@@ -44,14 +46,14 @@ pub fn find_leftovers<D: Disk>(disk: &D) -> Result<Leftovers, OpenError> {
     if released == 0 {
         return Ok(Leftovers::default());
     }
-    let Some((leftovers, rest)) = Leftovers::candidates(disk, released)? else { return Ok(Leftovers::default()) };
+    let Some(candidates) = Leftovers::candidates(disk, released)? else { return Ok(Leftovers::default()) };
 
     let stored = usable(graven_snapshot::stored(disk))?.unwrap_or_default();
-    for index in stored.into_iter().filter(|index| (released..=rest.tail.index).contains(index)) {
+    for index in stored.into_iter().filter(|index| *index >= released) {
         if let Some(checkpoint) = usable(graven_snapshot::load(disk, index))?
-            && matches(&leftovers.hide(disk.clone()), &rest, &checkpoint)?
+            && matches(disk, candidates, &checkpoint)?
         {
-            return Ok(leftovers);
+            return Ok(candidates.leftovers);
         }
     }
     Ok(Leftovers::default())
@@ -67,13 +69,15 @@ fn usable<T>(read: Result<T, CheckpointError>) -> Result<Option<T>, OpenError> {
     }
 }
 
-/// Whether `checkpoint` ends with an entry of `log`, or with the entry before its first one.
-fn matches<D: Disk>(disk: &D, log: &Inspection, checkpoint: &Checkpoint) -> Result<bool, OpenError> {
-    if checkpoint.cluster != log.identity.cluster {
+/// Whether `checkpoint` ends with an entry of the log after `candidates`, or with the entry before
+/// its first one.
+fn matches<D: Disk>(disk: &D, candidates: Candidates, checkpoint: &Checkpoint) -> Result<bool, OpenError> {
+    if checkpoint.cluster != candidates.cluster {
         return Ok(false);
     }
 
     // A checkpoint covers only committed entries, so none that equals its last one is superseded.
     let is_last = |entry: LogBase| (entry.index, entry.chain) == (checkpoint.base.index, checkpoint.base.chain);
-    Ok(is_last(log.base) || inspect::entries(disk)?.flatten().any(|entry| is_last(LogBase::after(&entry.header))))
+    let entries = inspect::entries(&candidates.leftovers.hide(disk.clone()))?;
+    Ok(is_last(candidates.base) || entries.flatten().any(|entry| is_last(LogBase::after(&entry.header))))
 }
