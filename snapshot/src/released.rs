@@ -100,7 +100,7 @@ pub fn renew_released<D: Disk>(disk: &D, base: &LogBase) -> Result<(), Checkpoin
 /// # Errors
 /// [`CheckpointError::Io`], except for a full disk.
 pub fn reserve<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
-    allocate_reserves(disk, &RESERVED_FILES);
+    allocate_reserves(disk, &RESERVED_FILES).map_err(failed("allocate the reserves for", NAME))?;
 
     match disk.open(NAME, None) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}

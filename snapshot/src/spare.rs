@@ -45,15 +45,18 @@ pub const RESERVED_FILES: [&str; 2] = [released::NAME, SPARE];
 
 /// Gives those of the files `names` that exist blocks of their own, which a copy may lack. Returns
 /// the number of bytes that are still holes. Best effort: a file that cannot be opened is skipped.
+///
+/// # Errors
+/// An allocation fails for another reason than a lack of room.
 #[doc(hidden)]
-pub fn allocate_reserves<D: Disk>(disk: &D, names: &[&str]) -> u64 {
+pub fn allocate_reserves<D: Disk>(disk: &D, names: &[&str]) -> io::Result<u64> {
     let mut unallocated_bytes = 0;
     for name in names {
         if let Ok(file) = disk.open(name, Some(WriteMode::Buffered)) {
-            unallocated_bytes += file.allocate_holes();
+            unallocated_bytes += file.allocate_holes()?;
         }
     }
-    unallocated_bytes
+    Ok(unallocated_bytes)
 }
 
 /// The size of the newest checkpoint; `None` if there is none, or the disk needs no reserve file.

@@ -1,6 +1,6 @@
 //! Opens the certificate, the log, and the replica restored from the log and its checkpoints.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use graven_frame::FrameError;
@@ -11,7 +11,7 @@ use graven_replica::disk::restore;
 use graven_replica::workers::archive::archiver;
 use graven_replica::{LostEnd, Now, RING_BYTES, Replica, ReplicaConfig, StateError};
 use graven_wal::repair::Marker;
-use graven_wal::{Disk, LogReader, ReadError, RealDisk, SyncMethod, Wal, owner};
+use graven_wal::{Disk, LogReader, OpenError, ReadError, RealDisk, SegmentId, SyncMethod, Wal, owner};
 use tracing::{info, warn};
 
 use crate::config::{NodeConfig, SyncMode};
@@ -87,16 +87,21 @@ pub(crate) fn open_log(
     for damage in &report.healed {
         warn!("repaired damage in the log, check the disk: {damage}");
     }
-    allocate_reserves(&wal);
+    allocate_reserves(&wal, config.wal.segment_bytes).map_err(|cause| {
+        let source = OpenError::Io { operation: "allocate the reserves in", segment: SegmentId(0), at: 0, cause };
+        StartError::Log { dir, source }
+    })?;
     Ok((wal, recovered))
 }
 
-/// Allocates the holes that a sparse copy has left in the reserves beside the log. Warns if the
-/// disk has no room for them, or had none for the holes in the log.
-fn allocate_reserves(wal: &Wal<RealDisk>) {
+/// Gives the reserves beside the log their sizes, and the blocks that a sparse copy lacks. Warns if
+/// the disk has no room for those blocks, or had none for the holes in the log.
+fn allocate_reserves(wal: &Wal<RealDisk>, segment_bytes: u64) -> io::Result<()> {
+    archiver::resize_reserve(wal.disk(), segment_bytes)?;
+
     let in_log = wal.unallocated_bytes();
-    let for_checkpoints = graven_snapshot::allocate_reserves(wal.disk(), &graven_snapshot::RESERVED_FILES);
-    let for_archive = graven_snapshot::allocate_reserves(wal.disk(), &archiver::RESERVE);
+    let for_checkpoints = graven_snapshot::allocate_reserves(wal.disk(), &graven_snapshot::RESERVED_FILES)?;
+    let for_archive = graven_snapshot::allocate_reserves(wal.disk(), &archiver::RESERVE)?;
 
     let lacking = in_log + for_checkpoints + for_archive;
     if lacking > 0 {
@@ -106,6 +111,7 @@ fn allocate_reserves(wal: &Wal<RealDisk>) {
             wal.disk().path().display()
         );
     }
+    Ok(())
 }
 
 /// Reads the repair marker file. A log repair writes this file if votes or acknowledged entries may

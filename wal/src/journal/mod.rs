@@ -41,9 +41,10 @@ use self::state::METADATA_BYTES_MAX;
 use self::writer::{Operation, Writer};
 use crate::error::OpenError;
 use crate::inspect;
-use crate::open::io_at;
+use crate::open::{io_at, list_segments};
 use crate::storage::disk::{Disk, RealDisk};
 use crate::types::{Counters, Identity, Options, RecoveryReport, SyncMethod, WalStats};
+use crate::writer::create::remove_unused;
 use crate::writer::standalone::{create_directory, open_or_create};
 
 /// A durable sequence of byte strings, called items, which are numbered from 0.
@@ -66,6 +67,7 @@ struct Inner<D: Disk> {
     thread_id: ThreadId,
     process_id: u32,
     recovery: RecoveryReport,
+    unallocated_bytes: u64,
     counters: Arc<Counters>,
 }
 
@@ -76,7 +78,7 @@ impl Journal {
     /// # Errors
     /// [`JournalError::Open`] if `dir` is locked or holds something else, or if `options` are
     /// invalid or do not sync. [`JournalError::Damaged`]. [`JournalError::DiskFull`] if a new
-    /// journal has no room for two segments.
+    /// journal has no room for two segments; its files are then removed.
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<Journal, JournalError> {
         let dir = dir.as_ref();
         Journal::start(RealDisk::open(dir), dir, options, || create_with_parents(&std::path::absolute(dir)?))
@@ -99,12 +101,28 @@ impl<D: Disk> Journal<D> {
         options: Options,
         create_directory: impl FnOnce() -> io::Result<()>,
     ) -> Result<Journal<D>, JournalError> {
+        let is_new = matches!(list_segments(&disk), Err(OpenError::Missing | OpenError::Empty));
+        let started = Journal::try_start(&disk, path, options, create_directory);
+
+        if is_new && matches!(started, Err(JournalError::DiskFull { .. })) {
+            // Best effort: the next opening completes what is left.
+            let _ = remove_unused(&disk, &[state::UNFINISHED_NAME, state::FILE_NAME]);
+        }
+        started
+    }
+
+    fn try_start(
+        disk: &D,
+        path: &Path,
+        options: Options,
+        create_directory: impl FnOnce() -> io::Result<()>,
+    ) -> Result<Journal<D>, JournalError> {
         let refused = |cause| JournalError::of_open(path, cause);
         if options.sync == SyncMethod::UnsafeNone {
             return Err(refused(OpenError::Config { setting: "sync", why: "a journal needs a method that syncs" }));
         }
 
-        let is_other_log = || inspect::identity(&disk).is_ok_and(|identity| !identity.is_journal());
+        let is_other_log = || inspect::identity(disk).is_ok_and(|identity| !identity.is_journal());
         let opened = match open_or_create(disk.clone(), IDENTITY, options, create_directory) {
             Err(OpenError::WrongCluster { .. }) if is_other_log() => Err(OpenError::WrongKind),
             opened => opened,
@@ -117,6 +135,7 @@ impl<D: Disk> Journal<D> {
         let mut recovery = wal.recovery().clone();
         let contents = Arc::new(Contents::new(path, wal.reader()));
         let writer = Writer::recover(wal, Arc::clone(&contents), &mut recovery)?;
+        let unallocated_bytes = writer.unallocated_bytes();
 
         let queue = Arc::new(Queue::new(path, writer, segment_bytes));
         let served = Arc::clone(&queue);
@@ -126,7 +145,8 @@ impl<D: Disk> Journal<D> {
         let process_id = std::process::id();
         let thread_id = thread.thread().id();
         let thread = Mutex::new(Some(thread));
-        Ok(Journal { inner: Arc::new(Inner { queue, contents, thread, thread_id, process_id, recovery, counters }) })
+        let inner = Inner { queue, contents, thread, thread_id, process_id, recovery, unallocated_bytes, counters };
+        Ok(Journal { inner: Arc::new(inner) })
     }
 
     /// Appends an item of 0 to 16 MiB, and returns its number once it is durable.
@@ -251,6 +271,14 @@ impl<D: Disk> Journal<D> {
     #[must_use]
     pub fn recovery(&self) -> &RecoveryReport {
         &self.inner.recovery
+    }
+
+    /// The reserved bytes that a sparse copy had lost, and that the disk had no room for when the
+    /// journal was opened. Unless this is 0, a full disk can make the journal fail: free more than
+    /// that, and open it again.
+    #[must_use]
+    pub fn unallocated_bytes(&self) -> u64 {
+        self.inner.unallocated_bytes
     }
 
     /// Statistics of the segments since the journal was opened, such as syncs and bytes on disk.

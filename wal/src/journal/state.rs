@@ -196,7 +196,7 @@ impl Default for SyncedLog {
 }
 
 pub(crate) const FILE_NAME: &str = "journal";
-const UNFINISHED_NAME: &str = "journal.new";
+pub(super) const UNFINISHED_NAME: &str = "journal.new";
 const MAGIC: &[u8; 8] = b"GRVNJNL\0";
 const VERSION: u32 = 2;
 const NO_INTENT: u64 = u64::MAX;

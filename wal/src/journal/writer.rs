@@ -58,12 +58,12 @@ enum StepError {
 impl<D: Disk> Writer<D> {
     /// Loads or creates the state file, and finishes what a crash has interrupted.
     pub(super) fn recover(
-        wal: Wal<D>,
+        mut wal: Wal<D>,
         contents: Arc<Contents>,
         report: &mut RecoveryReport,
     ) -> Result<Writer<D>, JournalError> {
         let (state_file, state) =
-            open_state(&wal, report).map_err(|error| JournalError::of_open(&contents.path, error))?;
+            open_state(&mut wal, report).map_err(|error| JournalError::of_open(&contents.path, error))?;
         let now = Instant::now();
         let housekeeping = Housekeeping::new(now);
         let mut writer =
@@ -338,6 +338,10 @@ impl<D: Disk> Writer<D> {
         closed
     }
 
+    pub(super) fn unallocated_bytes(&self) -> u64 {
+        self.wal.unallocated_bytes()
+    }
+
     pub(super) fn end(&self) -> u64 {
         self.state.intended_end.unwrap_or(self.wal.tail().next_offset)
     }
@@ -366,7 +370,7 @@ impl<D: Disk> Writer<D> {
     }
 }
 
-fn open_state<D: Disk>(wal: &Wal<D>, report: &mut RecoveryReport) -> Result<(D::File, State), OpenError> {
+fn open_state<D: Disk>(wal: &mut Wal<D>, report: &mut RecoveryReport) -> Result<(D::File, State), OpenError> {
     let loaded = state::load(wal.disk(), wal.reader().base(), wal.tail())?;
     if let Some(damage) = loaded.damage {
         return Err(OpenError::Damaged(damage));
@@ -378,7 +382,7 @@ fn open_state<D: Disk>(wal: &Wal<D>, report: &mut RecoveryReport) -> Result<(D::
     }
     let file = wal.disk().open(FILE_NAME, Some(WriteMode::Buffered));
     let file = file.map_err(io_at("open the file journal in", 0, 0))?;
-    file.allocate_holes();
+    wal.unallocated_bytes += file.allocate_holes().map_err(io_at("allocate the file journal in", 0, 0))?;
     Ok((file, loaded.state.unwrap_or_default()))
 }
 

@@ -383,7 +383,8 @@ fn settle<D: Disk>(
     let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;
     let counters = Arc::new(Counters::default());
 
-    let mut unallocated_bytes = if ended.sealed { 0 } else { file.allocate_holes() };
+    let mut unallocated_bytes =
+        if ended.sealed { 0 } else { file.allocate_holes().map_err(io_at("allocate", id, 0))? };
     rewrite_tail(&disk, &file, ended, &mut replay.report)?;
     unallocated_bytes += reserve_for_torn_writes(&disk, id)?;
     if options.sync != SyncMethod::UnsafeNone {
@@ -636,7 +637,7 @@ const STEP_BYTES: usize = 1 << 20;
 
 /// Adds the spare segment files found in the directory to the pool. Removes spare files whose ids
 /// are not consecutive, because using them would leave a gap in the segment ids. Also removes
-/// the surplus that a log with smaller segments has left.
+/// the surplus that a log with segments of another size has left.
 fn take_prepared<D: Disk>(
     disk: &D,
     pool: &mut Pool<D>,
@@ -650,7 +651,7 @@ fn take_prepared<D: Disk>(
     let mut removed = false;
     for found in prepared {
         let id = found.id;
-        if next == Some(id) && !pool.is_short_surplus(found) {
+        if next == Some(id) && !pool.is_surplus_of_other_size(found) {
             let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;
             if found.unfinished_to > 0 {
                 // This file has a torn first write, which was never acknowledged. Save a copy of

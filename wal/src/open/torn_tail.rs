@@ -51,7 +51,7 @@ pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<u64> {
         // Sync the allocation, or the file could survive a power failure without its space.
         area.sync_data()?;
     }
-    Ok(area.allocate_holes())
+    area.allocate_holes()
 }
 
 /// Frees the preallocated space of the file that collects torn writes, until the next [`reserve`].

@@ -243,12 +243,15 @@ pub trait DiskFile: Send + Sync + 'static {
     fn allocate(&self, len: u64) -> io::Result<()>;
 
     /// Allocates the holes that a sparse copy has left in a file that is open for writing. Returns
-    /// the number of bytes that still lack blocks, usually because the disk has no room for them.
+    /// the number of bytes that still lack blocks, because the disk has no room for them.
     ///
     /// Each start calls this for every reserve and writable segment, so it needs no sync.
+    ///
+    /// # Errors
+    /// A disk error other than a lack of room.
     #[doc(hidden)]
-    fn allocate_holes(&self) -> u64 {
-        0
+    fn allocate_holes(&self) -> io::Result<u64> {
+        Ok(0)
     }
 
     /// Shortens the file to `len` bytes.

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use crate::storage::borrow::{BorrowPermit, Sealed};
 #[cfg(target_os = "linux")]
 use crate::storage::btrfs;
-use crate::storage::disk::{DiskFile, DiskMap, WriteMode};
+use crate::storage::disk::{DiskFile, DiskMap, WriteMode, is_full};
 use crate::storage::map::FileMap;
 use crate::storage::sync_watch::watched;
 
@@ -163,20 +163,23 @@ impl DiskFile for RealFile {
         if self.len()? < len { self.file.set_len(len) } else { Ok(()) }
     }
 
-    fn allocate_holes(&self) -> u64 {
-        let Ok(metadata) = self.file.metadata() else { return 0 };
+    fn allocate_holes(&self) -> io::Result<u64> {
+        let metadata = self.file.metadata()?;
         // `SEEK_HOLE` would also count the blocks that are allocated but were never written.
         let holes = metadata.len().saturating_sub(metadata.blocks().saturating_mul(STAT_BLOCK_BYTES));
         if holes == 0 {
-            return 0;
+            return Ok(0);
         }
 
         // An allocation that fails halfway keeps its blocks, and would leave the disk full.
         let free = rustix::fs::fstatvfs(&self.file).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
         if free.is_ok_and(|free| free < holes + holes.min(LEFT_FREE_BYTES)) {
-            return holes;
+            return Ok(holes);
         }
-        if self.allocate(metadata.len()).is_ok() { 0 } else { holes }
+        match self.allocate(metadata.len()) {
+            Err(cause) if is_full(&cause) => Ok(holes),
+            allocated => allocated.map(|()| 0),
+        }
     }
 
     fn truncate(&self, len: u64, _: Sealed) -> io::Result<()> {

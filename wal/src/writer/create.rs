@@ -4,11 +4,12 @@ use std::io;
 
 use graven_frame::{Frame, Kind};
 
-use crate::error::CreateError;
+use crate::error::{CreateError, OpenError};
 use crate::format::{OPENING_BYTES, Opening, Prefix, RecordKind, extent, segment_name, segment_of};
+use crate::inspect;
 use crate::limits::{InvalidOption, settled_options};
 use crate::open::torn_tail::{self, CUT_AREA};
-use crate::open::{LOCK_NAME, NO_DIRECT, knows_direct};
+use crate::open::{LOCK_NAME, NO_DIRECT, io_at, knows_direct, list_segments, lock};
 use crate::storage::disk::{Disk, DiskFile, LockError, WriteMode};
 use crate::types::{HardState, Identity, LogBase, Options, SyncMethod};
 use crate::writer::log::{follows, head_crc};
@@ -76,6 +77,30 @@ fn remove_failed<D: Disk>(disk: &D) -> io::Result<()> {
         return Ok(());
     }
     disk.remove(UNFINISHED)
+}
+
+/// Undoes the creation of a closed log, unless it has had an entry. `other_files` are those that
+/// its owner has created beside it.
+pub(crate) fn remove_unused<D: Disk>(disk: &D, other_files: &[&str]) -> Result<(), OpenError> {
+    // Another process may have opened and used the log since its creation.
+    let _lock = lock(disk)?;
+    let log = inspect::scan(disk)?;
+    if log.tail.index > 0 || !log.damage.is_empty() {
+        return Ok(());
+    }
+
+    // Power fails here: up to the rename the log opens empty, and after it the directory is that of
+    // an unfinished creation.
+    let spares = list_segments(disk)?.into_iter().skip(1).rev().map(segment_name);
+    let remove = || {
+        for name in other_files.iter().map(ToString::to_string).chain(spares) {
+            disk.remove_unfinished(&name)?;
+        }
+        disk.rename(&segment_name(1), UNFINISHED)?;
+        disk.sync_dir()?;
+        remove_failed(disk)
+    };
+    remove().map_err(io_at("remove an unused log from", 0, 0))
 }
 
 fn io(operation: &'static str) -> impl FnOnce(io::Error) -> CreateError {

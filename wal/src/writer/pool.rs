@@ -20,6 +20,7 @@ use std::sync::atomic::Ordering;
 
 use crate::error::SegmentId;
 use crate::format::segment_name;
+use crate::storage::borrow::Sealed;
 use crate::storage::disk::{
     DIRECT_BYTES, Disk, DiskFile, WriteMode, is_full, is_unreadable, lacks_descriptors, remove_if_there,
 };
@@ -197,9 +198,9 @@ impl<D: Disk> Pool<D> {
         self.unallocated_bytes
     }
 
-    /// Whether the pool has enough files without `found`, and would have to enlarge that file.
-    pub(crate) fn is_short_surplus(&self, found: &FoundPrepared) -> bool {
-        !self.wants_space() && found.len < self.segment_bytes
+    /// Whether the pool has enough files without `found`, and would have to resize that file.
+    pub(crate) fn is_surplus_of_other_size(&self, found: &FoundPrepared) -> bool {
+        !self.wants_space() && found.len != self.segment_bytes
     }
 
     /// Adds a spare file that recovery found to the pool; the file must have the next consecutive
@@ -212,7 +213,7 @@ impl<D: Disk> Pool<D> {
         counters: &Counters,
     ) -> Result<bool, Failure> {
         debug_assert_eq!(found.id, self.next_id);
-        let len = found.len.max(self.segment_bytes);
+        let len = self.maybe_shorten(found, &file)?.max(self.segment_bytes);
         if found.len < len {
             // The file is short, for example after a power failure during its creation. Extend and
             // sync the file, because the previous segment's footer will state that this file has
@@ -226,7 +227,7 @@ impl<D: Disk> Pool<D> {
             }
         }
 
-        self.unallocated_bytes += file.allocate_holes();
+        self.unallocated_bytes += file.allocate_holes().map_err(Failure::at("allocate", found.id, 0))?;
         self.next_id = found.id + 1;
         Counters::add(&counters.bytes_on_disk, len);
         self.push(if found.recycled && found.len == len {
@@ -238,6 +239,21 @@ impl<D: Disk> Pool<D> {
             Prepared { is_len_synced: found.len < len, ..Prepared::unknown(found.id, file, len) }
         });
         Ok(true)
+    }
+
+    /// Shortens a spare file that is longer than a segment, and returns its length. A deletion
+    /// would let other programs take the space of the reserve.
+    fn maybe_shorten(&self, found: &FoundPrepared, file: &D::File) -> Result<u64, Failure> {
+        if found.len <= self.segment_bytes {
+            return Ok(found.len);
+        }
+
+        // Power fails here: the file has no records, so recovery accepts either length.
+        match file.truncate(self.segment_bytes, Sealed) {
+            Ok(()) => Ok(self.segment_bytes),
+            Err(cause) if cause.kind() == io::ErrorKind::Unsupported || is_full(&cause) => Ok(found.len),
+            Err(cause) => Err(Failure::at("shorten", found.id, self.segment_bytes)(cause)),
+        }
     }
 
     fn push(&mut self, prepared: Prepared<D::File>) {
@@ -293,8 +309,8 @@ impl<D: Disk> Pool<D> {
 
         // If this fails, the file is opened when it is needed.
         let file = self.disk.open(&segment_name(id), Some(self.mode)).ok();
-        let unallocated_bytes = file.as_ref().map_or(0, DiskFile::allocate_holes);
-        if unallocated_bytes > 0 {
+        let unallocated_bytes = file.as_ref().map_or(Ok(0), DiskFile::allocate_holes);
+        if unallocated_bytes.map_err(Failure::at("allocate", id, 0))? > 0 {
             return Ok(false);
         }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use graven_wal::sim::{Fault, SimDisk};
-use graven_wal::{CreateError, Disk, Journal, LockError, Options, RealDisk, RealFile, RealLock, Wal, WriteMode};
+use graven_wal::{
+    CreateError, Disk, Journal, JournalError, LockError, Options, RealDisk, RealFile, RealLock, Wal, WriteMode,
+};
 
 use crate::common::{IDENTITY, first, options};
 
@@ -38,6 +40,55 @@ fn a_creation_that_fails_at_any_call_leaves_no_file_or_a_whole_log() {
         let names = disk.names();
         assert!(names.is_empty() || Wal::open(disk, options()).is_ok(), "call {nth} has left {names:?}");
     }
+}
+
+#[test]
+fn a_new_journal_without_room_for_two_segments_leaves_no_file() {
+    for capacity in (CUT_AREA_BYTES..).step_by(4096) {
+        let disk = SimDisk::new(1);
+        disk.full(Some(capacity));
+
+        match Journal::open_on(disk.clone(), "journal", options()) {
+            Ok(_) => return assert!(capacity > CUT_AREA_BYTES + 2 * options().segment_bytes),
+            Err(error) => assert!(matches!(error, JournalError::DiskFull { .. }), "{error}"),
+        }
+        assert_eq!(disk.names(), Vec::<String>::new(), "with {capacity} bytes");
+    }
+}
+
+#[test]
+fn a_journal_opens_wherever_the_power_fails_during_its_refused_creation() {
+    let large = Options { segment_bytes: 256 << 10, ..options() };
+    for changes in 0.. {
+        let disk = SimDisk::new(changes);
+        disk.full(Some(CUT_AREA_BYTES + 2 * large.segment_bytes - 1));
+        disk.power_off_after(changes);
+        let refused = Journal::open_on(disk.clone(), "journal", large.clone()).expect_err("no room");
+        let is_undone = matches!(refused, JournalError::DiskFull { .. }) && disk.names().is_empty();
+
+        let disk = disk.crash(changes);
+        disk.full(None);
+        let opened = Journal::open_on(disk, "journal", large.clone());
+
+        assert!(opened.is_ok(), "after {changes} changes: {opened:?}");
+        assert!(changes < 100, "the creation is never undone");
+        if is_undone {
+            return;
+        }
+    }
+}
+
+#[test]
+fn smaller_segments_leave_no_larger_spare() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let larger = Options { segment_bytes: 256 << 10, prepared_segments: 4, ..options() };
+    Journal::open(&dir, larger).expect("opens").close().expect("closes");
+
+    let _journal = Journal::open(&dir, Options { prepared_segments: 2, ..options() }).expect("opens");
+
+    let disk = RealDisk::open(dir.path());
+    let spares = [2, 3, 4].map(|id: u64| disk.file_len(&format!("{id:016x}.seg")).ok());
+    assert_eq!(spares, [Some(options().segment_bytes), Some(options().segment_bytes), None]);
 }
 
 #[test]

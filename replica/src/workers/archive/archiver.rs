@@ -665,6 +665,32 @@ impl<D: Disk> Archiver<D> {
     }
 }
 
+/// Adapts the files of [`RESERVE`] to a changed size of segments, before the archiver runs.
+///
+/// A file that is too long is replaced at once, before others take its space. One that is too short
+/// is deleted if the disk has room for longer ones, which the archiver creates when it needs them.
+///
+/// # Errors
+/// A disk error other than a lack of room.
+pub fn resize_reserve<D: Disk>(disk: &D, segment_bytes: u64) -> io::Result<()> {
+    let wanted = segment_bytes.min(FILE_BYTES_MAX);
+    let has_room = disk.free_bytes().is_ok_and(|free| free > (RESERVE.len() as u64 + 1) * wanted);
+
+    for name in RESERVE {
+        let Ok(len) = disk.file_len(name) else { continue };
+        if len < wanted && has_room {
+            disk.remove_unfinished(name)?;
+        } else if len > wanted {
+            disk.remove_unfinished(name)?;
+            match disk.create(name, WriteMode::Buffered).and_then(|file| file.allocate(wanted)) {
+                Err(cause) if graven_wal::is_full(&cause) => disk.remove_unfinished(name)?,
+                replaced => replaced?,
+            }
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use graven_wal::sim::SimDisk;
