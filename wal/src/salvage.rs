@@ -244,6 +244,11 @@ fn place_of<D: Disk>(
                 Err(error) => return Err(error),
             }
         }
+        // The file stands among the spares, as after a copy over another directory. A log that
+        // ended there would have those spares as damaged segments.
+        OpenError::Damaged(damage) if replay.last_segment > 0 && damage.segment.0 > replay.last_segment + 1 => {
+            Some((replay.last_segment + 1, 0))
+        }
         OpenError::Damaged(damage) => Some((damage.segment.0, damage.from)),
         OpenError::MissingSegment { segment, .. } => Some((segment.0, 0)),
         // Truncate the log at the entry whose chain hash does not match. The exception is an

@@ -7,6 +7,8 @@ mod common;
 mod apart;
 mod bad_sectors;
 #[cfg(target_os = "linux")]
+mod copied_journals;
+#[cfg(target_os = "linux")]
 mod copies;
 mod damage;
 #[cfg(feature = "all-tests")]
