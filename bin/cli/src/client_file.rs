@@ -76,7 +76,7 @@ pub(crate) fn endpoints_line(endpoints: Endpoints) -> String {
 /// were on one line.
 fn rewrite(file: &Path, line: &str) -> io::Result<()> {
     let text = text_file::decode(fs::read(file)?).map_err(|(_, why)| io::Error::other(why))?;
-    let mut wanted: toml::Table = text.parse().map_err(io::Error::other)?;
+    let mut wanted: toml::Table = text_file::parse_toml(&text).map_err(|(_, why)| io::Error::other(why))?;
     wanted.extend(line.parse::<toml::Table>().map_err(io::Error::other)?);
 
     // Try to replace only the `endpoints` line. If the edited text does not parse to the wanted

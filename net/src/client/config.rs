@@ -63,10 +63,7 @@ impl ClientConfig {
         let bytes = text_file::read_config(path).map_err(|cause| ConfigError::Read { path: path.to_owned(), cause })?;
         let malformed = |(line, message)| ConfigError::Parse { path: path.to_owned(), line, message };
         let text = text_file::decode(bytes).map_err(malformed)?;
-        let file: File = toml::from_str(&text).map_err(|cause| {
-            let before = cause.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            malformed((before.matches('\n').count() + 1, cause.message().to_owned()))
-        })?;
+        let file: File = text_file::parse_toml(&text).map_err(malformed)?;
 
         for (key, value) in [("ca", &file.ca), ("certificate", &file.certificate), ("key", &file.key)] {
             if value.to_str().is_some_and(looks_like_key) {

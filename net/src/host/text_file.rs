@@ -5,6 +5,8 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use serde::de::DeserializeOwned;
+
 /// Reads `input` to its end. A pipe or a device may have no end, so the size is limited.
 ///
 /// # Errors
@@ -75,15 +77,24 @@ pub fn encoding_problem(bytes: &[u8]) -> Option<String> {
     has_cr_between_objects.then(|| "its lines end with CR alone; end them with LF or CRLF".to_owned())
 }
 
-/// Adds advice to a parser's `message` if the line with the byte position `at` has a no-break
-/// space. Text from a web page often has one, and it looks like a space.
-#[must_use]
-pub fn with_space_advice(message: String, text: &str, at: usize) -> String {
-    let number = text.bytes().take(at).filter(|byte| *byte == b'\n').count();
-    if text.lines().nth(number).is_some_and(|line| line.contains('\u{a0}')) {
-        return format!("{message}; the line has a no-break space (U+00A0), so type its spaces again");
+/// Parses the text of a TOML file that users edit.
+///
+/// # Errors
+/// The error holds the line number, from 1, and a message.
+pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, (usize, String)> {
+    toml::from_str(text).map_err(|error| explain_toml(&error, text))
+}
+
+fn explain_toml(error: &toml::de::Error, text: &str) -> (usize, String) {
+    let at = error.span().map_or(0, |span| span.start);
+    let lines_before = text.bytes().take(at).filter(|byte| *byte == b'\n').count();
+    let mut message = error.message().replace('\n', ", ");
+
+    // Text from a web page often has a no-break space, which looks like a space.
+    if text.lines().nth(lines_before).is_some_and(|line| line.contains('\u{a0}')) {
+        message.push_str("; the line has a no-break space (U+00A0), so type its spaces again");
     }
-    message
+    (lines_before + 1, message)
 }
 
 /// The name of the encoding if `bytes` are UTF-16 or UTF-32, which some Windows editors and shells
@@ -125,9 +136,10 @@ mod tests {
         assert!(encoding_problem(b"{}\r{}\r").is_some_and(|advice| advice.contains("CR alone")));
         assert_eq!(encoding_problem(b"{}\r\n{}\r\n"), None);
 
-        let text = "a = 1\nb\u{a0}= 2\n";
-        assert!(with_space_advice(String::new(), text, 7).contains("no-break space"));
-        assert_eq!(with_space_advice(String::new(), text, 2), "");
+        let (line, why) = parse_toml::<toml::Table>("a = 1\nb\u{a0}= 2\n").unwrap_err();
+        assert!(line == 2 && why.contains("no-break space"), "{line}: {why}");
+        let (line, why) = parse_toml::<toml::Table>("a 1\n#\u{a0}\n").unwrap_err();
+        assert!(line == 1 && !why.contains("no-break space"), "{line}: {why}");
     }
 
     #[test]

@@ -11,7 +11,7 @@
 use std::path::{Path, PathBuf};
 
 use graven_net::peer::{Roster, RosterEntry};
-use graven_net::task;
+use graven_net::{task, text_file};
 use graven_raft::NodeId;
 use graven_replica::membership::{Member, Members};
 use serde::{Deserialize, Serialize};
@@ -131,12 +131,11 @@ pub(crate) fn roster_of(members: &Members) -> Roster {
 pub(crate) fn read(config: &NodeConfig) -> Vec<Peer> {
     let path = path(config);
     let text = match std::fs::read(&path) {
-        Ok(bytes) if bytes.len() <= FILE_BYTES_MAX => graven_net::text_file::decode(bytes).map_err(|(_, why)| why),
+        Ok(bytes) if bytes.len() <= FILE_BYTES_MAX => text_file::decode(bytes),
         _ => return Vec::new(),
     };
-    let parsed = text.and_then(|text| toml::from_str(&text).map_err(|cause| cause.message().to_owned()));
-    let file: File = parsed.unwrap_or_else(|why| {
-        warn!("ignoring {}: {why}", path.display());
+    let file: File = text.and_then(|text| text_file::parse_toml(&text)).unwrap_or_else(|(line, why)| {
+        warn!("ignoring {}: line {line}: {why}", path.display());
         File::default()
     });
     file.node.into_iter().take(PEERS_MAX).collect()

@@ -263,11 +263,10 @@ impl NodeConfig {
     /// # Errors
     /// [`ConfigError::Syntax`] or [`ConfigError::Value`].
     pub fn parse(text: &str, file: &Path) -> Result<NodeConfig, ConfigError> {
-        let raw: RawConfig = toml::from_str(text).map_err(|error| {
-            let at = error.span().map_or(0, |span| span.start);
-            let message = hide_keys(&error.message().replace('\n', ", "));
-            let message = text_file::with_space_advice(message, text, at);
-            ConfigError::Syntax { path: file.to_owned(), line: line_of(text, at), message }
+        let raw: RawConfig = text_file::parse_toml(text).map_err(|(line, message)| ConfigError::Syntax {
+            path: file.to_owned(),
+            line,
+            message: hide_keys(&message),
         })?;
         let fail = |key: &'static str, reason: String| ConfigError::Value { path: file.to_owned(), key, reason };
         let invalid = |InvalidValue { key, reason }| fail(key, reason);
@@ -507,10 +506,6 @@ fn advertised(given: Option<String>, listen: SocketAddr) -> Result<String, Strin
         }
         None => Ok(listen.to_string()),
     }
-}
-
-fn line_of(text: &str, at: usize) -> usize {
-    text.as_bytes().iter().take(at).filter(|b| **b == b'\n').count() + 1
 }
 
 fn clamp_usize(value: u64) -> usize {

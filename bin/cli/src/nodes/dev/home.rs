@@ -11,6 +11,7 @@ use std::io::{self, Read, Seek, Write};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
+use graven_net::text_file;
 use graven_node::config::NodeConfig;
 use graven_node::init::{NewCluster, NewNode, Setting, restore_client_files};
 use graven_node::internals::{names_in, replace_file};
@@ -215,8 +216,8 @@ impl Home {
             return Ok(());
         }
         let text = fs::read_to_string(file).map_err(|error| cannot("read", file, &error))?;
-        let table: toml::Table =
-            toml::from_str(&text).map_err(|error| Failure::config(format!("{}: {error}", file.display())))?;
+        let table: toml::Table = text_file::parse_toml(&text)
+            .map_err(|(line, why)| Failure::config(format!("{}: line {line}: {why}", file.display())))?;
 
         for setting in settings {
             let Some(key) = setting.key_for(node) else { continue };

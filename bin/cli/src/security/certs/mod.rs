@@ -318,8 +318,8 @@ impl Cluster {
         let failed = |why: &str| Failure::usage(format!("cannot read the endpoints from {}: {why}", file.display()));
         let endpoints = match fs::read(&file) {
             Ok(bytes) => {
-                let text = text_file::decode(bytes).map_err(|(_, why)| failed(&why))?;
-                let mut table: toml::Table = toml::from_str(&text).map_err(|error| failed(error.message()))?;
+                let parsed = text_file::decode(bytes).and_then(|text| text_file::parse_toml(&text));
+                let mut table: toml::Table = parsed.map_err(|(line, why)| failed(&format!("line {line}: {why}")))?;
                 table.remove("endpoints").ok_or_else(|| failed("there are none"))?
             }
             Err(error) => {
