@@ -105,6 +105,7 @@ fn files_of_others_stay_in_the_directory_of_a_run() {
     verify(dir.path(), &lines).expect(4);
 
     assert_eq!(Vec::from_iter(files(dir.path()).into_keys()), [notes]);
+    expect_refusal(finish(&mut step("write", dir.path()), b""), "no run, but other files such as notes.txt");
 }
 
 #[test]

@@ -76,13 +76,26 @@ impl RunDirectory {
         match fs::create_dir(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 self.check_unused()?;
-                Err(Failure::usage(format!(
-                    "{} holds a run that was not verified, or that lost data; pass its lines to `graven bench cut \
-                     verify`, or remove that directory",
-                    self.path.display()
-                )))
+                Err(self.occupied())
             }
             created => created.map_err(|error| self.failure("create", &error)),
+        }
+    }
+
+    /// The refusal of a directory that is not empty.
+    fn occupied(&self) -> Failure {
+        let path = self.path.display();
+        let names = self.disk().list().unwrap_or_default();
+
+        match names.first() {
+            Some(name) if !names.iter().any(|name| is_file_of_run(name)) => Failure::usage(format!(
+                "{path} holds no run, but other files such as {name}; move them away, because a run needs that \
+                 directory for itself"
+            )),
+            _ => Failure::usage(format!(
+                "{path} holds a run that was not verified, or that lost data; pass its lines to `graven bench cut \
+                 verify`, or remove that directory"
+            )),
         }
     }
 
