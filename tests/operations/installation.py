@@ -39,7 +39,7 @@ def advised(text: str, start: str) -> str:
 
 def blocks(page: str, heading: str) -> list[str]:
     """The shell blocks of one section of the manual."""
-    section = (MANUAL / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = (MANUAL / page).read_text().split(f"# {heading}\n")[1].split("\n## ")[0]
     return re.findall(r"```sh\n(.*?) *```", section, re.DOTALL)
 
 
@@ -100,7 +100,7 @@ class Installation:
         for part in re.split(r"(?m)^ *(systemctl .*)$", block):
             if not part.startswith("systemctl"):
                 said += self.must(f"cd {directory}; {part}")
-            elif part.startswith("systemctl start"):
+            elif part.startswith(("systemctl start", "systemctl enable --now")):
                 self.start(part.split("@")[1])
             elif (name := part.split("@")[1]) in self._processes:
                 self.stop(name)

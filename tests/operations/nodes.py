@@ -84,7 +84,7 @@ class Cluster:
 
     def start(self, name: str, wrapper: Sequence[str] = ()) -> None:
         command = [*wrapper, str(self.program), "start", f"--config=cluster/{name}/graven.toml"]
-        with Path(f"{name}.log").open("ab") as log:
+        with Path(f"{Path(name).name}.log").open("ab") as log:
             process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, process_group=0)
         assert process.stdout and process.stdout.readline() == b"ready\n", f"{name} did not start"
         self.processes[name] = process

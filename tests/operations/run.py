@@ -17,6 +17,7 @@ import crowds
 import extreme_numbers
 import findings
 import minority
+import misleading
 import paused_disk
 import permissions
 import procedures
@@ -50,6 +51,7 @@ SHORT = (
     procedures.procedures,
     copies.copied_directories,
     copies.space_of_copies,
+    misleading.messages_name_the_cause,
     removed_nodes.removed_nodes_are_no_voters,
     permissions.stray_file_changes_no_error,
     permissions.denied_files_are_no_damage,

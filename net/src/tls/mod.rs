@@ -64,6 +64,8 @@ pub use token::token_digest;
 pub use trust::PROBE_CLIENT;
 #[cfg(feature = "peer")]
 pub use trust::{Lapse, Trusted, lapsed};
+#[doc(hidden)]
+pub use verifier::names_another_cluster;
 pub(crate) use verifier::sentence;
 
 /// The protocol name (ALPN) of the QUIC connections that carry Raft traffic between nodes.

@@ -340,8 +340,16 @@ fn of_unexpected(identity: &Identity) -> String {
 }
 
 fn of_another(identity: &Identity, cluster: u128) -> String {
-    format!("certificate is of {identity}, this is cluster {cluster:032x}; check the address and whose files are used")
+    format!("certificate is of {identity}{OWN_CLUSTER}{cluster:032x}; check the address and whose files are used")
 }
+
+/// Whether the message of a refusal says that the two sides belong to different clusters.
+#[must_use]
+pub fn names_another_cluster(message: &str) -> bool {
+    message.contains(OWN_CLUSTER)
+}
+
+const OWN_CLUSTER: &str = ", this is cluster ";
 
 fn refused(sentence: String) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Explanation(sentence)))))

@@ -102,7 +102,7 @@ pub enum ChangeRefused {
     )]
     Lost { items: Vec<String> },
     #[error(
-        "only {alive} of the {voters} voters after the change are alive, {needed} are needed; start or remove a dead one first"
+        "only {alive} of the {voters} voters after the change have answered the leader in time, {needed} are needed; if `graven status` shows the others running, they are busy, so repeat the command; else start or remove a stopped one first"
     )]
     NoQuorum {
         /// How many of the new voters answered a heartbeat that was sent after the membership

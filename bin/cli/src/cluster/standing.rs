@@ -13,6 +13,8 @@ pub(crate) enum Standing {
     Unreachable,
     /// A member that answers this client, but not the leader.
     CutOff,
+    /// A member that asks for votes although there is a leader, as just after its start.
+    Connecting,
     /// A member's process that its peers refuse, because it runs on a copy of the data.
     Refused,
     /// A new node under a member's name, which has not replaced that member yet.
@@ -34,6 +36,7 @@ impl Standing {
             None if node.id.is_some() && cluster.leader.is_none() => Standing::NoMember,
             _ if node.trouble.is_some() => Standing::Refused,
             _ if is_missed_by_leader(node, cluster) => Standing::CutOff,
+            _ if node.role == NodeRole::Candidate && leads_in_term_of(node, cluster) => Standing::Connecting,
             _ => Standing::Member,
         }
     }
@@ -44,6 +47,7 @@ impl Standing {
             Standing::Member => None,
             Standing::Unreachable => Some("unreachable"),
             Standing::CutOff => Some("cut off"),
+            Standing::Connecting => Some("connecting"),
             Standing::Refused | Standing::Successor | Standing::Predecessor => Some("refused"),
             Standing::NoMember => Some("no member"),
         }
@@ -60,7 +64,9 @@ impl Standing {
             Standing::Predecessor => {
                 Some(format!("stop it, because it runs on the replaced disk, and start the newer {name}"))
             }
-            Standing::Member | Standing::Unreachable | Standing::CutOff | Standing::NoMember => None,
+            Standing::Member | Standing::Unreachable | Standing::CutOff | Standing::Connecting | Standing::NoMember => {
+                None
+            }
         }
     }
 }
@@ -83,7 +89,7 @@ impl Voters {
         let mut voters = Voters::default();
         for node in &cluster.nodes {
             let standing = Standing::of(node, cluster);
-            let is_member = matches!(standing, Standing::Member | Standing::CutOff);
+            let is_member = matches!(standing, Standing::Member | Standing::CutOff | Standing::Connecting);
             let is_learner = is_member && node.role == NodeRole::Learner;
             // Only the client's file or an outdated node may still name a node that is down.
             let is_unlisted = node.more.get(NodeStatus::MEMBER_ID) == Some(&None);
@@ -105,6 +111,11 @@ impl Voters {
 /// The id of the member that has the node's name.
 fn member_id(node: &NodeStatus) -> Option<u64> {
     number_of(node, NodeStatus::MEMBER_ID)
+}
+
+/// Whether a node reports that it leads, in the term of `node` or a later one.
+fn leads_in_term_of(node: &NodeStatus, cluster: &ClusterStatus) -> bool {
+    cluster.nodes.iter().any(|other| other.role == NodeRole::Leader && other.term >= node.term)
 }
 
 fn is_missed_by_leader(node: &NodeStatus, cluster: &ClusterStatus) -> bool {

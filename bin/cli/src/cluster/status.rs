@@ -223,6 +223,10 @@ fn standing(node: &NodeStatus, cluster: &ClusterStatus) -> Option<String> {
         Standing::Unreachable if node.trouble.is_none() => {
             text_of(node, NodeStatus::UNREACHABLE_REASON).map(str::to_owned)
         }
+        Standing::Connecting => Some(format!(
+            "{name} has not heard from the leader, which takes a moment after its start; stop no other node meanwhile, \
+             and run `graven doctor` if it lasts"
+        )),
         other => {
             let remedy = other.remedy(name, cluster)?;
             Some(format!("the other nodes refuse {name}: {}; {remedy}", node.trouble.as_ref()?))
@@ -391,21 +395,37 @@ fn human_time(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use graven_protocol::NodeRole;
+
     use super::*;
 
     fn alone(node: &NodeStatus) -> ClusterStatus {
         ClusterStatus { cluster_id: None, leader: None, nodes: vec![node.clone()] }
     }
 
+    fn member(id: u64) -> NodeStatus {
+        let unreachable = NodeStatus::unreachable(format!("n{id}"), None);
+        let state = Some(NodeState::Ok);
+        let mut node = NodeStatus { id: Some(id), reachable: true, state, term: Some(2), ..unreachable };
+        node.more.insert(NodeStatus::MEMBER_ID.to_owned(), Some(NodeValue::Number(id)));
+        node
+    }
+
+    #[test]
+    fn a_candidate_is_ok_only_while_no_node_leads() {
+        let nodes = vec![NodeStatus { role: NodeRole::Candidate, ..member(1) }, member(2)];
+        let mut cluster = ClusterStatus { cluster_id: None, leader: None, nodes };
+        assert_eq!(state(&cluster.nodes[0], &cluster), "ok");
+
+        cluster.leader = Some("n2".to_owned());
+        cluster.nodes[1].role = NodeRole::Leader;
+
+        assert_eq!(state(&cluster.nodes[0], &cluster), "connecting");
+        assert!(warnings(&cluster, "n2").starts_with("n1 has not heard from the leader"));
+    }
+
     #[test]
     fn a_node_that_the_leader_does_not_reach_is_not_ok() {
-        let member = |id: u64| {
-            let unreachable = NodeStatus::unreachable(format!("n{id}"), None);
-            let state = Some(NodeState::Ok);
-            let mut node = NodeStatus { id: Some(id), reachable: true, state, term: Some(2), ..unreachable };
-            node.more.insert(NodeStatus::MEMBER_ID.to_owned(), Some(NodeValue::Number(id)));
-            node
-        };
         let mut nodes = [1, 2, 12].map(member).to_vec();
         nodes[0].more.insert(UNREACHABLE_PEERS.to_owned(), Some(NodeValue::Text("n12 at h:1: no answer".into())));
         let cluster = ClusterStatus { cluster_id: None, leader: Some("n1".to_owned()), nodes };

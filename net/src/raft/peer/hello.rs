@@ -211,7 +211,7 @@ impl Preamble {
         let [magic @ .., a, b, c, d] = bytes;
         if magic != *self.magic {
             let magic = String::from_utf8_lossy(&self.magic[..7]);
-            return Err(Refusal::Malformed(format!("it does not begin with {magic}")));
+            return Err(Refusal::Malformed(format!("hello is malformed: it does not begin with {magic}")));
         }
 
         let seen_min = u16::from_le_bytes([a, b]);
@@ -241,7 +241,9 @@ impl Preamble {
         }
         match wire::read_prefixed::<HELLO_BYTES_MAX, T>(stream).await {
             Ok(hello) => Ok(Ok(hello)),
-            Err(ReadMessageError::Message(cause)) => Ok(Err(Refusal::Malformed(cause.to_string()))),
+            Err(ReadMessageError::Message(cause)) => {
+                Ok(Err(Refusal::Malformed(format!("hello is malformed: {cause}"))))
+            }
             Err(ReadMessageError::Stream(cause)) => Err(cause.into()),
         }
     }

@@ -28,7 +28,9 @@ pub enum Refusal {
     NotANode(String),
     /// The other side's certificate has a different node id than the id that it claims or that was
     /// dialled.
-    #[error("certificate is of node {certificate}, the hello says node {hello}")]
+    #[error(
+        "certificate is of node {certificate}, but node {hello} was expected; if it is to replace that node, finish with `graven member replace`, else check the address in the membership"
+    )]
     CertificateOfOther {
         /// The node id for which the certificate was issued.
         certificate: u64,
@@ -80,9 +82,9 @@ pub enum Refusal {
         /// The newest protocol version that the refusing node speaks.
         known_max: u16,
     },
-    /// The first message on the connection does not decode, or the other side speaks another
-    /// protocol.
-    #[error("hello is malformed: {0}")]
+    /// A reason that is only known as text: the first message on the connection does not decode,
+    /// the other side speaks another protocol, or it has closed the connection with this reason.
+    #[error("{0}")]
     Malformed(String),
     /// A process with the same node id is already connected. One of the two processes runs on a
     /// copy of the data directory.

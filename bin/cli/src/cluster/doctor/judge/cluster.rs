@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use graven_net::client::{CursorInfo, MemberRole, NodeState, NodeStatus};
-use graven_net::tls::UnixTime;
+use graven_net::tls::{UnixTime, names_another_cluster};
 use graven_node::certificate::RENEW;
 use graven_node::internals::{CERTIFICATE_WARNING, FIRST_CERTIFICATE_EXPIRES, MACHINE_STATE};
 use graven_protocol::stream_retention::LogFront;
@@ -25,7 +25,11 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Findings) {
     let voters = Voters::of(&cluster.status);
     let cluster = &only_members(cluster, found);
     if let Some(refused) = &cluster.refused {
-        let advice = "`graven certs check` shows the certificates; make a new one with `graven certs`";
+        let advice = if names_another_cluster(refused) {
+            "use the client's file of the cluster that runs there; `graven restore` and `recover` each make a new cluster, with a file of its own"
+        } else {
+            "`graven certs check` shows the certificates; make a new one with `graven certs`"
+        };
         found.add(Level::Error, "certificate_refused", None, refused.clone(), advice);
     }
     found.credentials(None, "this client", &cluster.client, now_ms, "make a new one with `graven certs renew`");
@@ -344,7 +348,11 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
         return;
     }
     if let Some(refused) = cluster.refusals.get(&node.name) {
-        let advice = "make a new certificate with `graven certs`, for the side that the message names";
+        let advice = if names_another_cluster(refused) {
+            "a node of another cluster answers there, as after `graven restore` or `recover` for one node, and cannot join this one; check the address, or stop that node and see \"Replace a lost disk\" in docs/operate/members.md"
+        } else {
+            "make a new certificate with `graven certs`, for the side that the message names"
+        };
         found.add(Level::Error, "certificate_refused", name, refused, advice);
         return;
     }
