@@ -1,4 +1,4 @@
-"""Node directories that the real cp, tar and rsync have copied: in two passes, and over newer directories.
+"""Node directories that the real cp, tar and rsync have copied: in two passes, and over older and newer ones.
 Also the space that a node takes after a sparse copy, a reflink, or a change of its segments' size.
 
 GRAVEN_SEED sets the first seed, and GRAVEN_SECONDS the time after which no seed begins.
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
-from installation import Installation, blocks
+from installation import Installation, advised, blocks
 from refused_writes import fill
 
 from nodes import MIB, Cluster, Skipped, need, wait_for
@@ -32,6 +32,15 @@ OVERWRITING = (
 )
 COPIERS = (*OVERWRITING, "cp -au --sparse=always {source} {target}")
 SPARSE_COPIERS = ("cp -a --reflink=never --sparse=always {source} {target}", "rsync -aS {source} {target}")
+# Among them are the temporary file of an interrupted rsync, and names that begin like the node's own.
+FOREIGN_FILES = (
+    "NOTE",
+    ".0000000000000002.seg.Xy12Ab",
+    "0000000000000001.seg.bak",
+    "checkpoint-old",
+    "released~",
+    "lost+found/#12",
+)
 DATA = Path("hosts/n1/data")
 BALLAST = Path("hosts/ballast")
 FILE_SYSTEMS = ("mkfs.ext4 -q -b 4096 -m 0", "mkfs.xfs -q -m reflink=1")
@@ -80,19 +89,41 @@ def write_and_trim(log: Log, random: Random) -> None:
     log.append(random.choice(AMOUNTS[:2]))
 
 
-def move_in_two_passes(log: Log, random: Random) -> None:
-    """The first pass copies the running node, so the target keeps the files that the node deletes later."""
-    site = log.site
-    name = random.choice(site.names)
-    data = f"hosts/{name}/data"
+def leave_foreign_file(site: Installation, random: Random) -> None:
+    """The file belongs to root, and the node may not read it."""
+    file = Path(f"hosts/{random.choice(site.names)}/data/{random.choice(FOREIGN_FILES)}")
+    file.parent.mkdir(mode=0o700, exist_ok=True)
+    file.write_text("not the node's")
+    os.chown(file, 0, 0)
+    file.chmod(0o600)
+
+
+def copy_first_pass(site: Installation, name: str, random: Random) -> None:
+    """The target keeps the files that the node deletes later. It is a copy of the running node, or a cold one."""
     site.must("mkdir target")
-    # The copier fails if the node deletes a file meanwhile.
-    site.run(copier(random, name, "hosts", "target"))
-    write_and_trim(log, random)
+    if random.random() < 0.7:
+        # The copier fails if the node deletes a file meanwhile.
+        site.run(copier(random, name, "hosts", "target"))
+        return
 
     site.stop(name)
     site.must(copier(random, name, "hosts", "target"))
+    site.start(name)
+
+
+def copy_second_pass(site: Installation, name: str, random: Random) -> None:
+    site.stop(name)
+    site.must(copier(random, name, "hosts", "target"))
     site.must(f"rm -r hosts/{name}; mv target/{name} hosts; rmdir target")
+
+
+def move_in_two_passes(log: Log, random: Random) -> None:
+    site = log.site
+    name = random.choice(site.names)
+    data = f"hosts/{name}/data"
+    copy_first_pass(site, name, random)
+    write_and_trim(log, random)
+    copy_second_pass(site, name, random)
 
     for line in f"wal verify {data}", f"wal inspect {data}", f"doctor --config hosts/{name}/graven.toml":
         assert (done := site.run(f"graven {line}")).returncode != 6, f"{line}: {done.stdout[-500:]}{done.stderr}"
@@ -101,6 +132,31 @@ def move_in_two_passes(log: Log, random: Random) -> None:
         plan = site.run(f"graven recover --config hosts/{name}/graven.toml")
         assert plan.returncode == 2 and "--accept-data-loss" in plan.stderr, plan.stderr
     site.start(name)
+
+
+def damage_after_two_passes(log: Log, random: Random) -> None:
+    """The advice for a single node may cost the damaged record, but none before it."""
+    site = log.site
+    if site.names != ["n1"]:
+        return
+    copy_first_pass(site, "n1", random)
+    write_and_trim(log, random)
+    last = os.urandom(20).hex()
+    site.must("graven append --timeout 60s", f"{last}\n")
+    copy_second_pass(site, "n1", random)
+
+    for file in DATA.glob("*.seg"):
+        if last.encode() in (content := file.read_bytes()):
+            file.write_bytes(content.replace(last.encode(), b"x" * len(last)))
+
+    # A start does not read sealed segments.
+    if not (refusal := site.try_start("n1")):
+        site.stop("n1")
+    if not refusal or random.random() < 0.5:
+        refusal = site.run(f"graven wal verify {DATA}")
+    assert refusal.returncode == 6, refusal.stderr
+    site.must(advised(refusal.stderr, "graven wal repair"))
+    site.start("n1")
 
 
 def move_by_the_manual(log: Log, random: Random) -> None:
@@ -119,6 +175,33 @@ def move_by_the_manual(log: Log, random: Random) -> None:
     site.stop(name)
     site.must(f"umount hosts/{name}; cp -a new/{name} hosts; umount new; rm -r new hosts/{name}.moved")
     site.start(name)
+
+
+def move_to_another_host(log: Log, random: Random) -> None:
+    """The new host's files are in `arrived` until its commands are typed."""
+    site = log.site
+    name = random.choice(site.names)
+    old_host = site.host(name)
+    new_host = site.new_host()
+
+    def adapted(step: str, directory: str) -> str:
+        step = step.replace("log-4:/var/lib/graven", directory).replace("n2", name)
+        return step.replace("log-2", old_host).replace("log-4", new_host)
+
+    first, second, start, announce = blocks("operate/members.md", "Move a node to another host")
+    site.must("mkdir arrived")
+    site.run(adapted(first, "arrived").replace("/var/lib/graven", "hosts"))
+    write_and_trim(log, random)
+    site.type(adapted(second, "arrived"))
+
+    site.must(f"mv arrived/{name} hosts; rm -r arrived hosts/{name}.moved")
+    for step in start, announce:
+        site.type(adapted(step, "hosts"))
+
+    members = json.loads(site.patiently("graven member list --json"))["members"]
+    assert {member["name"]: member["address"] for member in members}[name] == f"{new_host}:5471", members
+    site.must(f"openssl x509 -noout -text -in hosts/{name}/node.crt | grep -wF {new_host}")
+    wait_for("all nodes to be ok", lambda: site.healthy() == set(site.names))
 
 
 def put_cold_copy_back(log: Log, random: Random) -> None:
@@ -171,7 +254,9 @@ def is_refused_over_nodes(site: Installation, random: Random) -> bool:
 STEPS: list[Callable[[Log, Random], None]] = [
     move_in_two_passes,
     move_in_two_passes,
+    damage_after_two_passes,
     move_by_the_manual,
+    move_to_another_host,
     put_cold_copy_back,
 ]
 
@@ -188,6 +273,7 @@ def play(site: Installation, seed: int) -> None:
     steps = [step for step in STEPS if not named or step.__name__ in named.split(",")]
     for step in random.sample(steps, len(steps)):
         print(f"  {step.__name__}")
+        leave_foreign_file(site, random)
         step(log, random)
         log.append(1)
         log.check()
@@ -217,6 +303,11 @@ def move_sparsely(log: Log, random: Random) -> None:
     segments = json.loads(site.must(f"graven wal inspect --json {DATA}"))["segments"]
     sealed = {f"{segment['segment']}.seg" for segment in segments if segment["state"] == "sealed"}
     writable = [file for pattern in ("*.seg", "*.reserve*", "cut", "released") for file in DATA.glob(pattern)]
+
+    # A failed disk is no lack of room.
+    failing_disk = ["strace", "-DfZ", "--seccomp-bpf", "--trace=fallocate", "--inject=fallocate:error=EIO"]
+    refusal = site.try_start("n1", wrapper=failing_disk)
+    assert refusal and refusal.returncode == 1 and "cannot allocate" in refusal.stderr, refusal
     site.start("n1")
 
     for file in writable:
@@ -242,18 +333,35 @@ def copy_by_reflink(log: Log, random: Random) -> None:
     site.patiently("graven snapshot drop state")
 
 
-def enlarge_segments(log: Log, random: Random) -> None:
-    site = log.site
-    wait_for("the spare segments", lambda: len(list(DATA.glob("*.seg"))) > 30)
+def restart_with_segments(site: Installation, segment_bytes: int) -> None:
+    """Only the segments that hold entries may keep another size."""
     site.stop("n1")
-    segment_bytes = random.choice((2, 4)) * MIB
+    segments = json.loads(site.must(f"graven wal inspect --json {DATA}"))["segments"]
+    used = {f"{segment['segment']}.seg" for segment in segments if segment["state"] != "prepared"}
     config = Path("hosts/n1/graven.toml")
     config.write_text(re.sub(r"(?m)^segment_bytes = .*", f"segment_bytes = {segment_bytes}", config.read_text()))
     site.start("n1")
 
+    sizes = {}
+    for file in (*DATA.glob("*.seg"), *DATA.glob("archive.reserve-*")):
+        with contextlib.suppress(FileNotFoundError):
+            sizes[file.name] = file.stat().st_size
+    # A file that the node is just creating has no size yet.
+    others = {name: size for name, size in sizes.items() if name not in used and size not in (0, segment_bytes)}
+    assert not others, f"these files do not have {segment_bytes} bytes: {others}"
+
     # A node keeps 17 MiB ready, and a reserve. One more segment may have become the active one.
-    enlarged = site.run(f"find {DATA} -name '*.seg' -size {segment_bytes}c").stdout.split()
-    assert 0 < len(enlarged) <= 17 * MIB // segment_bytes + 3, f"{len(enlarged)} segments have the new size"
+    spares = [name for name in sizes if name.endswith(".seg") and name not in used]
+    assert 0 < len(spares) <= 17 * MIB // segment_bytes + 3, f"the node has {len(spares)} spare segments"
+
+
+def change_segment_bytes(log: Log, random: Random) -> None:
+    site = log.site
+    wait_for("the spare segments", lambda: len(list(DATA.glob("*.seg"))) > 30)
+    restart_with_segments(site, random.choice((2, 4)) * MIB)
+    log.append(1)
+    wait_for("the archive's reserve", (DATA / "archive.reserve-3").exists)
+    restart_with_segments(site, MIB)
 
 
 def fill_and_trim(log: Log) -> None:
@@ -285,13 +393,20 @@ def play_on_small_disk(site: Installation, seed: int) -> None:
     site.create(1, SETTINGS)
     log = Log(site)
 
+    if not named:
+        log.append(AMOUNTS[1])
+        copy = random.choice((move_in_two_passes, put_cold_copy_back))
+        print(f"  {copy.__name__}")
+        leave_foreign_file(site, random)
+        copy(log, random)
+
     # A log of eight segments with a stream has reserves for its archive.
     site.must("graven append --stream s --timeout 60s", "first\n")
     log.records.append("first\n")
     log.append(280)
     wait_for("the archive's reserve", (DATA / "archive.reserve-3").exists)
 
-    steps = [move_sparsely, enlarge_segments, *([copy_by_reflink] if "reflink" in mkfs else [])]
+    steps = [move_sparsely, change_segment_bytes, *([copy_by_reflink] if "reflink" in mkfs else [])]
     for step in random.sample(steps, len(steps)):
         if not named or step.__name__ in named.split(","):
             print(f"  {step.__name__}")
@@ -317,10 +432,10 @@ def play_seeds(cluster: Cluster, scenario: Callable[[Installation, int], None], 
 
 
 def copied_directories(cluster: Cluster) -> None:
-    need("rsync", "tar")
+    need("rsync", "tar", "openssl")
     play_seeds(cluster, play, 3600 if os.environ.get("GRAVEN_LONG") == "1" else 10, 1)
 
 
 def space_of_copies(cluster: Cluster) -> None:
-    need("rsync", "mkfs.ext4", "mkfs.xfs", "filefrag")
+    need("rsync", "mkfs.ext4", "mkfs.xfs", "filefrag", "strace")
     play_seeds(cluster, play_on_small_disk, 600 if os.environ.get("GRAVEN_LONG") == "1" else 0, len(FILE_SYSTEMS))
