@@ -139,7 +139,8 @@ fn verify(dir: &Path, global: &Global) -> CliResult {
 fn note_leftovers(leftovers: Leftovers, global: &Global) {
     if let Some(first) = leftovers.first_kept() {
         let what = format!("the segments before {first} were released, and a copy of the directory has kept them");
-        note(global, format_args!("{what}; they are ignored here, and the next start deletes them"));
+        let start = if leftovers.is_rest_damaged() { "a start after the log's repair" } else { "the next start" };
+        note(global, format_args!("{what}; they are ignored here, and {start} deletes them"));
     }
 }
 
