@@ -32,6 +32,8 @@ pub struct Candidates {
     pub cluster: u128,
     /// The entry just before the first one of the remaining log.
     pub base: LogBase,
+    /// The index of the remaining log's last entry; `None` if that log is damaged.
+    pub last_index: Option<u64>,
 }
 
 impl Leftovers {
@@ -49,22 +51,22 @@ impl Leftovers {
         let surveyed = survey(&TolerantDisk::new(disk.clone()), &list_segments(disk)?)?;
         let openings = surveyed.iter().skip(1).filter(|file| file.is_own()).filter_map(Surveyed::good);
         for first in openings.rev().filter(|opening| opening.base.index <= released) {
-            let mut leftovers = Leftovers { first_kept: first.segment, is_rest_damaged: false };
+            let leftovers = Leftovers { first_kept: first.segment, is_rest_damaged: false };
             let rest = leftovers.hide(disk.clone());
-            let base = match inspect::scan(&rest) {
-                Ok(log) if log.damage.is_empty() => log.base,
+            let intact_rest = match inspect::scan(&rest) {
+                Ok(log) if log.damage.is_empty() => Some(log),
                 // The segment may supersede entries of its predecessor, which must then stay too.
                 Err(OpenError::WrongChain { .. }) => continue,
                 Err(error) if !error.is_damage() => return Err(error),
                 // The earlier segments lead to this one, so they are part of the damaged log.
                 _ if first_damage(&rest)? == first_damage(&Leftovers::default().hide(disk.clone()))? => break,
-                _ => {
-                    leftovers.is_rest_damaged = true;
-                    first.base
-                }
+                _ => None,
             };
 
-            let candidates = Candidates { leftovers, cluster: first.identity.cluster, base };
+            let leftovers = Leftovers { is_rest_damaged: intact_rest.is_none(), ..leftovers };
+            let base = intact_rest.as_ref().map_or(first.base, |log| log.base);
+            let last_index = intact_rest.map(|log| log.tail.index);
+            let candidates = Candidates { leftovers, cluster: first.identity.cluster, base, last_index };
             return Ok((base.index <= released).then_some(candidates));
         }
         Ok(None)

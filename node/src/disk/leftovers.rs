@@ -49,7 +49,8 @@ pub fn find_leftovers<D: Disk>(disk: &D) -> Result<Leftovers, OpenError> {
     let Some(candidates) = Leftovers::candidates(disk, released)? else { return Ok(Leftovers::default()) };
 
     let stored = usable(graven_snapshot::stored(disk))?.unwrap_or_default();
-    for index in stored.into_iter().filter(|index| *index >= released) {
+    let in_rest = released..=candidates.last_index.unwrap_or(u64::MAX);
+    for index in stored.into_iter().filter(|index| in_rest.contains(index)) {
         if let Some(checkpoint) = usable(graven_snapshot::load(disk, index))?
             && matches(disk, candidates, &checkpoint)?
         {

@@ -169,12 +169,15 @@ impl Trial {
 /// The tests that need root, for a file system that they can fill.
 #[cfg(feature = "all-tests")]
 mod on_small_disk {
-    use std::fs::File;
+    use std::fs::{self, File};
     use std::io::Write;
+    use std::path::{Path, PathBuf};
 
-    use graven_test_support::skipped;
+    use graven_test_support::{isolated, skipped};
+    use graven_wal::JournalError;
 
-    use super::*;
+    use super::{COPIERS, Trial, seeds};
+    use crate::common::dir_on_disk;
 
     /// Names the mount point, in the process that has mounted it.
     const MOUNT_POINT: &str = "SMALL_DISK";

@@ -49,7 +49,10 @@ fn a_new_journal_without_room_for_two_segments_leaves_no_file() {
         disk.full(Some(capacity));
 
         match Journal::open_on(disk.clone(), "journal", options()) {
-            Ok(_) => return assert!(capacity > CUT_AREA_BYTES + 2 * options().segment_bytes),
+            Ok(_) => {
+                assert!(capacity > CUT_AREA_BYTES + 2 * options().segment_bytes);
+                return;
+            }
             Err(error) => assert!(matches!(error, JournalError::DiskFull { .. }), "{error}"),
         }
         assert_eq!(disk.names(), Vec::<String>::new(), "with {capacity} bytes");
