@@ -130,7 +130,10 @@ class Process:
 
     def __init__(self, command: Command, running: ExitStack, environment: dict[str, str]) -> None:
         pipe = subprocess.PIPE
-        process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=os.environ | environment)
+        self.errors = running.enter_context(tempfile.TemporaryFile("a+"))  # noqa: SIM115
+        process = subprocess.Popen(
+            command, stdin=pipe, stdout=pipe, stderr=self.errors, text=True, env=os.environ | environment
+        )
         self.process = running.enter_context(process)
         running.callback(process.kill)
 
@@ -139,7 +142,8 @@ class Process:
         print(line, file=self.process.stdin, flush=True)
         is_ready = select.select([self.process.stdout], [], [], PATIENCE_S)[0]
         if not is_ready or not (answer := self.process.stdout.readline()):
-            raise Failed(f"{self.process.args!r} did not answer {line!r}")
+            self.errors.seek(0)
+            raise Failed(f"{self.process.args!r} did not answer {line!r}: {self.errors.read()[-600:]}")
         return answer.strip()
 
     def cpu_seconds(self) -> float:
