@@ -14,6 +14,7 @@ pub(crate) mod disk_pauses;
 pub(crate) mod disks;
 pub(crate) mod distant;
 pub(crate) mod faults;
+pub(crate) mod hand_overs;
 pub(crate) mod keys;
 pub(crate) mod lasting;
 pub(crate) mod locks;

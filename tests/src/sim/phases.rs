@@ -37,6 +37,10 @@ impl Cluster {
             return self.run_lasting(steps);
         }
 
+        if self.profile.has_hand_overs() {
+            return self.run_hand_overs();
+        }
+
         if self.profile.has_small_disks() {
             return self.run_on_small_disks();
         }

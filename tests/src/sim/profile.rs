@@ -519,6 +519,8 @@ impl Profile {
     };
     /// Like `states`, and then the disks of a minority with the leader, or all disks, become slow.
     pub const SLOW_DISKS: Profile = Profile { name: "slow-disks", member_us: 0, promises: &[], ..Profile::STATES };
+    /// A lasting mix of causes for a leader to give way, under which the leadership must rest.
+    pub const HAND_OVERS: Profile = Profile { name: "hand-overs", ..Profile::CALM };
     /// Small disks of unequal size, which every feature fills and nobody frees by hand.
     pub const SPACE: Profile = Profile {
         name: "space",
@@ -613,6 +615,10 @@ impl Profile {
         self.name == Profile::LASTING.name
     }
 
+    pub(crate) fn has_hand_overs(&self) -> bool {
+        self.name == Profile::HAND_OVERS.name
+    }
+
     pub(crate) fn has_cold_copy(&self) -> bool {
         self.name == Profile::COLD_COPY.name
     }
@@ -642,6 +648,7 @@ impl Profile {
                 Profile::SCHEDULED_RETENTION,
                 Profile::SPACE,
                 Profile::SLOW_DISKS,
+                Profile::HAND_OVERS,
                 Profile::COLD_COPY,
                 Profile::MOVES,
                 Profile::MOVES_STATES,
