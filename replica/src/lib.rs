@@ -35,6 +35,7 @@ pub(crate) mod entry;
 pub mod features;
 pub mod histories;
 pub mod id_map;
+pub(crate) mod leadership;
 pub mod log_view;
 pub mod membership;
 pub(crate) mod offsets;
@@ -65,6 +66,7 @@ pub use effect::{
     Alarm, Answer, Compare, DiskJob, Effect, Fetch, FileOp, Load, NotApplied, Now, Rejection, RequestId, Standing, View,
 };
 pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
+pub use leadership::Placement;
 pub use offsets::{LogOffset, LogPosition, StreamOffset};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]

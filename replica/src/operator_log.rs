@@ -42,31 +42,6 @@ pub(crate) struct OperatorLog {
 }
 
 impl OperatorLog {
-    pub(crate) fn note_slow_disk(&mut self, now: Tick) {
-        self.write(
-            now,
-            "this node hands the leadership over, because its disk is much slower than the others".to_owned(),
-        );
-    }
-
-    pub(crate) fn note_bad_links(&mut self, now: Tick) {
-        let line = "this node gives up the leadership, because its heartbeats reach the others and its entries do not; \
-                    check whether its network loses large packets";
-        self.write(now, line.to_owned());
-    }
-
-    pub(crate) fn note_hidden_room(&mut self, now: Tick) {
-        let line = "this node hands the leadership over, because it reaches no majority with free disk space, and \
-                    another node may reach the voters that do not answer";
-        self.write(now, line.to_owned());
-    }
-
-    pub(crate) fn note_lost_checkpoint(&mut self, now: Tick) {
-        let line = "a follower needs the checkpoint at which this log begins, and it is lost: this node tries to hand \
-                    the leadership over; see \"Lost files\" in docs/operate/operations.md";
-        self.write(now, line.to_owned());
-    }
-
     /// Notes the trims in the log entries up to `index`. Call this method before `Tables::pass`,
     /// which discards the pending commands.
     pub(crate) fn note_trims(&mut self, tables: &Tables, index: Index) {
@@ -137,6 +112,13 @@ impl OperatorLog {
             self.lines.push(line);
         } else {
             self.left_out += 1;
+        }
+    }
+
+    /// Writes a message that limits its own rate, and that no burst of deletions may displace.
+    pub(crate) fn write_always(&mut self, line: String) {
+        if self.lines.len() < LINES_MAX {
+            self.lines.push(line);
         }
     }
 

@@ -25,10 +25,10 @@ use crate::disk::checkpoint::{Checkpoints, State};
 use crate::disk::jobs::{DiskReport, Saved};
 use crate::disk::queue::OnCompletion;
 use crate::disk::recovery_mode::Recovery;
-use crate::disk::slow_leader::SlowLeader;
 use crate::effect::{Alarm, DiskJob, Effect, Now, Rejection};
 use crate::entry::{apply_to_sessions, entry_meta, members_of};
 use crate::features::list::{FeatureState, Tables};
+use crate::leadership::{Cause, Policy};
 use crate::log_view::{LogView, Mark};
 use crate::membership::change_members::{MembershipChange, member_entry, not_changed};
 use crate::membership::feature_level::FeatureLevels;
@@ -76,7 +76,7 @@ pub struct Replica {
     pub(crate) membership_change: MembershipChange,
     pub(crate) feature_levels: FeatureLevels,
     pub(crate) transfers: LeaderTransfers,
-    slow_leader: SlowLeader,
+    pub(crate) policy: Policy,
 }
 
 impl Replica {
@@ -84,18 +84,18 @@ impl Replica {
     pub fn tick(&mut self, now: Now) {
         self.ctx.core.tick(now.tick);
         if self.ctx.core.maybe_give_way_for_links() {
-            self.operator_log.note_bad_links(now.tick);
+            self.operator_log.write_always(Cause::LostPackets.describe(""));
         }
+        // The end of a transfer must be handled before a rule begins the next one.
+        self.drain_core(now);
+
         self.ctx.log.maybe_release(self.ctx.disk.durable, now.tick);
         self.make_offers(now);
-        if self.installs.maybe_transfer_leadership(&mut self.ctx, now.tick) {
-            self.operator_log.note_lost_checkpoint(now.tick);
-        }
         self.lags.on_tick(&self.ctx, now.tick);
         self.full_followers.on_tick(&mut self.ctx, &mut self.checkpoints, now);
         self.on_tick(now.tick);
         self.watch_space(now.tick);
-        self.maybe_hand_over_for_hidden_room(now.tick);
+        self.watch_leadership(now.tick);
         self.reports.maybe_send(&mut self.ctx, now);
         self.settle(now);
     }
@@ -110,7 +110,7 @@ impl Replica {
     /// syncs, and only the age of the current one tells whether the disk stalls.
     pub fn sync_completed(&mut self, now: Now, at: Tick) {
         if let Some(began) = self.ctx.core.oldest_unsynced().filter(|began| *began < at) {
-            self.slow_leader.on_partial_write(began);
+            self.policy.slow_disk.on_partial_write(began);
             self.ctx.core.exclude_pause(now.tick, at.since(began));
         }
     }
@@ -146,7 +146,7 @@ impl Replica {
         let is_acknowledgement = matches!(message, Message::AppendReply { .. });
         self.ctx.core.receive(now.tick, from, message);
         if is_acknowledgement {
-            self.slow_leader.on_acknowledgement(&self.ctx.core, now.tick);
+            self.policy.slow_disk.on_acknowledgement(&self.ctx.core, now.tick);
         }
 
         if let Some((_, report)) = report.filter(|(term, _)| *term == self.ctx.core.term()) {
@@ -206,7 +206,10 @@ impl Replica {
 
         if let Some(began) = write_began {
             self.ctx.core.queued_writes_begin(now.tick);
-            self.maybe_leave_slow_disk(now, began);
+            let wait_us = self.policy.wait_us(Cause::SlowDisk);
+            if self.policy.slow_disk.on_write(&self.ctx.core, began, now.tick, wait_us) {
+                self.give_way(Cause::SlowDisk, now.tick);
+            }
         }
 
         let ctx = &mut self.ctx;
@@ -228,13 +231,6 @@ impl Replica {
         ctx.core.set_disk_full(now.tick, ctx.disk.is_full);
         ctx.disk.set_room(report.room);
         self.settle(now);
-    }
-
-    fn maybe_leave_slow_disk(&mut self, now: Now, write_began: Tick) {
-        let Some(successor) = self.slow_leader.on_write(&self.ctx.core, write_began, now.tick) else { return };
-        if !self.lacks_room(successor, now.tick) && self.ctx.core.transfer(now.tick, successor).is_ok() {
-            self.operator_log.note_slow_disk(now.tick);
-        }
     }
 
     /// Reports that the state machine has applied all entries up to `index`.
@@ -283,7 +279,10 @@ impl Replica {
     /// Reports whether this node's log has known damage. A damaged leader tries to hand over
     /// leadership on each call, so keep calling this method while the damage lasts.
     pub fn note_damage(&mut self, now: Now, damaged: bool) {
-        self.recovery.note_damage(&mut self.ctx, now.tick, damaged);
+        self.recovery.damaged = damaged;
+        if damaged {
+            self.give_way(Cause::Damage, now.tick);
+        }
         self.update_abstention(now);
         self.settle(now);
     }
@@ -356,6 +355,7 @@ impl Replica {
 
         self.maybe_run_jobs(now);
         self.drain_core(now);
+        self.maybe_adopt_transfer();
         for (request, answer) in std::mem::take(&mut self.ctx.replies.ready) {
             self.ctx.answer(request, answer);
         }
@@ -410,7 +410,7 @@ impl Replica {
             Output::Truncated { from } => self.truncate(from),
             Output::TransferDone { to, ok } => {
                 self.transfers.done(ctx, now.tick, to, ok);
-                self.recovery.handed_over();
+                self.end_attempt(to, ok, now.tick);
                 self.update_abstention(now);
             }
             Output::Alarm(alarm) => self.on_alarm(now, alarm),
@@ -453,7 +453,7 @@ impl Replica {
             self.ctx.replies.refuse(self.proposals.drain_requests(), &Rejection::NotLeader { leader });
             self.ctx.replies.refuse(self.proposals.commands.deposed(), &Rejection::NotLeader { leader });
             self.proposals.deposed();
-            self.slow_leader = SlowLeader::default();
+            self.policy.deposed();
             self.sender.forget();
             self.stage_timer.forget();
             self.installs.forget_offers();
@@ -568,7 +568,7 @@ impl Replica {
         assert_eq!(id.index.0, header.index, "the core's log and the replica's differ");
 
         self.proposals.pipeline.on_proposal(now.tick, index, frame.encoded_len());
-        self.slow_leader.on_proposal(index, now.tick);
+        self.policy.slow_disk.on_proposal(index, now.tick);
         self.stash.clear();
         self.stash.push_back(frame);
         Ok(index)
@@ -724,7 +724,11 @@ impl Replica {
     }
 
     fn abstains(&self) -> bool {
-        self.recovery.abstains(&self.ctx) || self.installs.is_installing() || self.ctx.diverged
+        // A damaged node still votes while it hands over leadership: with another node down, its
+        // successor needs that vote, which it may request after this node has stepped down.
+        let is_in_office = self.ctx.leads() || self.policy.is_handing_over();
+        let is_damaged = self.recovery.damaged && !is_in_office;
+        is_damaged || self.recovery.lacks_end() || self.installs.is_installing() || self.ctx.diverged
     }
 
     fn update_abstention(&mut self, now: Now) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use graven_net::lock::lock;
 use graven_protocol::{FollowerLag, PeerHealth, SocketHealth};
@@ -18,8 +18,8 @@ pub struct Peers {
     pub peers: Vec<PeerHealth>,
     /// Replication lag by node id, if this node leads.
     pub followers: Vec<(u64, FollowerLag)>,
-    /// Since when each voter has kept up with this leader, by node id. Lagging voters are absent.
-    pub keeping_up: BTreeMap<u64, Instant>,
+    /// The ids of the voters that keep up with this leader.
+    pub keeping_up: BTreeSet<u64>,
     /// Set while this node leads and cannot commit.
     pub commit_stall: Option<CommitStall>,
     /// Why peers reject this node, in one sentence.

@@ -10,6 +10,8 @@ use std::{fs, io};
 
 use graven_net::lock::lock;
 use graven_protocol::zones::check_zone;
+use graven_raft::NodeId;
+use graven_replica::Placement;
 use tracing::warn;
 
 use crate::config::NodeConfig;
@@ -21,14 +23,7 @@ pub(crate) struct Zones {
     /// Held while the file `zone` is written. It is separate from the lock of `own`, so that
     /// readers do not wait for the disk.
     writing: Mutex<()>,
-    peers: Mutex<BTreeMap<u64, PeerZone>>,
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct PeerZone {
-    pub(crate) zone: String,
-    /// Whether the peer's own `raft.leader_zones` and its disk let it keep the leadership.
-    pub(crate) keeps_leadership: bool,
+    peers: Mutex<BTreeMap<NodeId, Placement>>,
 }
 
 impl Zones {
@@ -42,7 +37,7 @@ impl Zones {
     }
 
     /// The last reported zones by node id, also of peers that are down.
-    pub(crate) fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, PeerZone>> {
+    pub(crate) fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Placement>> {
         lock(&self.peers)
     }
 

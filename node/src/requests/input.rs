@@ -1,12 +1,13 @@
 //! Messages to the protocol thread.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Instant;
 
 use graven_frame::{Frame, Group};
 use graven_net::byte_budget::Charge;
 use graven_net::server::AppendReply;
-use graven_raft::Index;
+use graven_raft::{Index, NodeId};
 use graven_replica::append::sessions::Placed;
 use graven_replica::background::Done;
 use graven_replica::features::archive::holders::ArchiveReport;
@@ -14,7 +15,7 @@ use graven_replica::features::reports::needed_files::NeededFile;
 use graven_replica::features::reports::view::TableView;
 use graven_replica::features::retention::survey::Excess;
 use graven_replica::replicate::divergence::EntryReply;
-use graven_replica::{Answer, Now, Rejection, Replica, RequestId, StatesKept};
+use graven_replica::{Answer, Now, Placement, Rejection, Replica, RequestId, StatesKept};
 use graven_snapshot::Checkpoint;
 use tokio::sync::oneshot;
 
@@ -66,6 +67,11 @@ pub(crate) enum Input {
     Compared(Vec<EntryReply>),
     /// Whether the log has known damage.
     Damaged(bool),
+    /// The zones of this node and its peers.
+    Placements {
+        own: Placement,
+        peers: BTreeMap<NodeId, Placement>,
+    },
 
     /// The state machine has applied the log up to this index.
     Applied(Index),
@@ -97,6 +103,7 @@ impl Input {
             Input::Bucket(_) => "news of the bucket",
             Input::CheckpointFetched { .. } => "news of a checkpoint",
             Input::Compared(_) | Input::Damaged(_) | Input::FileLost(_) => "news of damage",
+            Input::Placements { .. } => "news of zones",
             Input::Applied(_) => "the state machine's progress",
             Input::Loaded { .. } => "entries for a follower",
             Input::StepDown(_) | Input::Stop => "the shutdown",

@@ -3,7 +3,7 @@
 //! Each look passes the transport's measurements to the replica, and publishes the state of the
 //! peers: which are connected, which keep up, and which hold up a commit.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,8 +20,8 @@ use crate::metrics::{Histogram, Metric, Metrics};
 pub(super) struct PeerWatch {
     status: Arc<PeerStatus>,
     round_trips: Histogram,
-    /// The last [`SAMPLES_KEPT`] periodic samples of the commit index, oldest first.
-    commits: VecDeque<Index>,
+    /// The commit index at the last look.
+    commit: Option<Index>,
     /// The last time at which the commit index advanced, or no entry was uncommitted. Elections do
     /// not reset this time, so a stall is reported even if the leader keeps changing.
     progressed_at: Instant,
@@ -34,7 +34,7 @@ impl PeerWatch {
         PeerWatch {
             status,
             round_trips: metrics.histogram(PEER_ROUND_TRIP),
-            commits: VecDeque::new(),
+            commit: None,
             progressed_at: Instant::now(),
             packets_acked: BTreeMap::new(),
         }
@@ -58,11 +58,7 @@ impl PeerWatch {
             }
         }
 
-        let core = replica.core();
-        self.note_commit(core);
-        let keeping_up = core
-            .progress()
-            .filter(|follower| self.keeps_up(core, follower, now) && !replica.lacks_room(follower.node, now));
+        self.note_commit(replica.core());
 
         self.status.update(|seen| {
             let socket = stats.socket;
@@ -71,29 +67,15 @@ impl PeerWatch {
             seen.peers = stats.peers.iter().map(|(node, link)| peer_health(*node, link)).collect();
             seen.followers = replica.lags().map(|(node, lag)| (node.0, follower_lag(lag))).collect();
             seen.commit_stall = self.commit_stall(replica, stats);
-
-            let since = |id: u64| seen.keeping_up.get(&id).copied().unwrap_or_else(Instant::now);
-            seen.keeping_up = keeping_up.map(|follower| (follower.node.0, since(follower.node.0))).collect();
+            seen.keeping_up = replica.keeping_up().map(|node| node.0).collect();
         });
     }
 
     fn note_commit(&mut self, core: &Core) {
-        if self.commits.back() != Some(&core.commit()) || core.commit() == core.last_id().index {
+        if self.commit != Some(core.commit()) || core.commit() == core.last_id().index {
             self.progressed_at = Instant::now();
         }
-
-        if self.commits.len() == SAMPLES_KEPT {
-            self.commits.pop_front();
-        }
-        self.commits.push_back(core.commit());
-    }
-
-    /// Whether `follower` is a live voter that has everything that was committed two seconds ago.
-    fn keeps_up(&self, core: &Core, follower: &Follower, now: Tick) -> bool {
-        core.membership().is_voter(follower.node)
-            && now.since(follower.heard) < core.peer_timeout_us(follower.node).max(SILENCE_MAX_US)
-            && self.commits.front().is_some_and(|commit| follower.matched >= *commit)
-            && !follower.full
+        self.commit = Some(core.commit());
     }
 
     fn commit_stall(&self, replica: &Replica, stats: &PeerStats) -> Option<CommitStall> {
@@ -155,9 +137,3 @@ const PEER_ROUND_TRIP: Metric =
 
 /// A leader reports that it cannot commit after this time, which is the default timeout of clients.
 const STALL_AFTER: Duration = Duration::from_secs(10);
-/// Number of samples of the commit index that cover two seconds. That is longer than a follower
-/// needs to receive an entry, even over the longest network path.
-const SAMPLES_KEPT: usize = 8;
-/// A follower that is silent for less than this always counts as alive, however short its round
-/// trip. A busy host can cause such a pause.
-const SILENCE_MAX_US: u64 = 1_000_000;

@@ -30,7 +30,7 @@ use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
 use graven_net::peer::{Held, PeerEvent, PeerPlane};
-use graven_net::server::{DeferredWake, ListenerHandle};
+use graven_net::server::{DeferredWake, Failure, ListenerHandle};
 use graven_net::task;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::Stage;
@@ -38,7 +38,7 @@ use graven_raft::{NodeId, Tick};
 use graven_replica::disk::jobs::DiskReport;
 use graven_replica::id_map::IdMap;
 use graven_replica::{Alarm, Now, Replica, Stages};
-use tracing::info;
+use tracing::{info, warn};
 
 use self::background::Work;
 pub(crate) use self::channels::Channels;
@@ -59,6 +59,7 @@ use crate::disk::background_io::LogActivity;
 use crate::errors::Fatal;
 use crate::requests::append_unit::Unit;
 use crate::requests::input::Input;
+use crate::requests::refused::Refused;
 use crate::threads::log::LogReport;
 use crate::transfer::divergence;
 
@@ -329,6 +330,7 @@ impl Protocol {
             }
             Input::Compared(said) => self.replica.compared(now, &said),
             Input::Damaged(damaged) => self.replica.note_damage(now, damaged),
+            Input::Placements { own, peers } => self.replica.set_placements(&own, &peers),
 
             Input::Applied(index) => self.replica.applied(now, index),
             Input::Loaded { token, frames } => self.replica.loaded(now, token, frames),
@@ -348,6 +350,9 @@ impl Protocol {
 
         for line in self.replica.take_log_lines() {
             info!("{line}");
+        }
+        if let Some((node, rejection)) = self.replica.take_failed_hand_over() {
+            warn!("{} has not taken over: {}", self.name_of(node), Failure::from(Refused::Rejected(rejection)).message);
         }
         if self.answered > 0 {
             self.replica.note_answered(std::mem::take(&mut self.answered), self.tick_of(Instant::now()));

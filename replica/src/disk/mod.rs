@@ -2,7 +2,6 @@
 //!
 //! # Where the code is
 //!
-//! - **A leader with a slow disk**: `slow_leader.rs`.
 //! - **Damage**: `recovery_mode.rs` (no vote until the log is complete), `abstention.rs` (nor
 //!   during a repair). Elsewhere: `wal/src/repair/mod.rs`; at start
 //!   `node/src/transfer/startup_repair.rs`, while running `node/src/threads/scrub.rs`.
@@ -17,5 +16,4 @@ pub(crate) mod queue;
 pub(crate) mod recovery_mode;
 pub mod restore;
 pub mod restored;
-pub(crate) mod slow_leader;
 pub(crate) mod upload_pin;

@@ -8,7 +8,7 @@
 //! hands over leadership, because it could not send the damaged entries to a lagging follower. It
 //! still accepts and acknowledges new entries, which the damage does not affect.
 
-use graven_raft::{AppendHead, Index, NodeId, Role, Tick};
+use graven_raft::{AppendHead, Index, Role};
 
 use crate::context::Context;
 use crate::disk::queue::OnCompletion;
@@ -66,29 +66,17 @@ impl Recovering {
 pub(crate) struct Recovery {
     lost_end: Option<Recovering>,
     /// Whether the log has known damage in its middle, as opposed to a lost end.
-    damaged: bool,
-    /// The target of the leadership transfer that this node started because its log is damaged;
-    /// `None` if no such transfer is in progress.
-    successor: Option<NodeId>,
+    pub(crate) damaged: bool,
 }
 
 impl Recovery {
     pub(crate) fn new(lost: Option<LostEnd>) -> Recovery {
-        Recovery { lost_end: lost.map(Recovering::new), damaged: false, successor: None }
+        Recovery { lost_end: lost.map(Recovering::new), damaged: false }
     }
 
     /// Whether entries lost from the end of the log are still missing.
     pub(crate) fn lacks_end(&self) -> bool {
         self.lost_end.is_some()
-    }
-
-    /// Whether damage to the log currently forbids this node to vote or campaign.
-    pub(crate) fn abstains(&self, ctx: &Context) -> bool {
-        // A damaged node still votes while it hands over leadership: with another node down, its
-        // successor needs that vote. Checking `leads()` is not enough, because this node may step
-        // down before the vote request arrives.
-        let damaged = self.damaged && !ctx.leads() && self.successor.is_none();
-        damaged || self.lacks_end()
     }
 
     /// If this node has lost the end of its log, uses an append's header to learn how far the node
@@ -97,19 +85,6 @@ impl Recovery {
         if let Some(recovering) = &mut self.lost_end {
             recovering.raise_catch_up_index(head);
         }
-    }
-
-    /// Records whether the log has known damage. A damaged leader tries to hand over leadership on
-    /// each call.
-    pub(crate) fn note_damage(&mut self, ctx: &mut Context, now: Tick, damaged: bool) {
-        self.damaged = damaged;
-        if damaged && ctx.leads() && ctx.core.transferring().is_none() {
-            self.successor = hand_over(ctx, now);
-        }
-    }
-
-    pub(crate) fn handed_over(&mut self) {
-        self.successor = None;
     }
 
     /// Lets a node that lost the end of its log vote again, once it has caught up. Returns whether
@@ -135,17 +110,6 @@ impl Recovery {
         ctx.effects.push_back(Effect::Recovered);
         true
     }
-}
-
-/// Starts a leader transfer to the most up-to-date live voter, and returns that voter.
-///
-/// If there is none, this node keeps leading despite its damaged log. That harms only followers
-/// that need the damaged entries, and is better than having no leader.
-fn hand_over(ctx: &mut Context, now: Tick) -> Option<NodeId> {
-    let successor = ctx.core.best_follower()?;
-    // If the leadership transfer is refused or times out, it is retried the next time that damage
-    // to the log is reported.
-    ctx.core.transfer(now, successor).ok().map(|()| successor)
 }
 
 #[cfg(test)]

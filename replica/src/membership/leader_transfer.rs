@@ -41,7 +41,7 @@ impl LeaderTransfers {
     }
 }
 
-fn transfer_rejection(ctx: &Context, now: Tick, to: NodeId) -> Rejection {
+pub(crate) fn transfer_rejection(ctx: &Context, now: Tick, to: NodeId) -> Rejection {
     if !ctx.leads() {
         return ctx.not_leader();
     }

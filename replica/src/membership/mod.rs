@@ -9,7 +9,8 @@
 //! - **Membership change**: `change.rs` (the next members), `change_members.rs` (when),
 //!   `inventory.rs` (which files the voters need), `machine.rs` (whether they need a machine's
 //!   state). Elsewhere: `node/src/service/cluster/members.rs`.
-//! - **Leadership transfer**: `leader_transfer.rs`. Elsewhere: `raft/src/transfer.rs`.
+//! - **Leadership transfer**: `leader_transfer.rs`, on request. Elsewhere: `raft/src/transfer.rs`;
+//!   `leadership/mod.rs`, when a leader gives way by itself.
 //! - **A member that has moved**: `change.rs`. Elsewhere: `node/src/addresses/moved_members.rs`
 //!   asks the leader to write its new addresses.
 

@@ -16,10 +16,10 @@ use crate::disk::checkpoint::{Checkpoints, State, StateError};
 use crate::disk::queue::DiskQueue;
 use crate::disk::recovery_mode::Recovery;
 use crate::disk::restored::Restored;
-use crate::disk::slow_leader::SlowLeader;
 use crate::effect::Now;
 use crate::entry::{apply_to_sessions, members_of};
 use crate::features::list::FeatureState;
+use crate::leadership::Policy;
 use crate::log_view::LogView;
 use crate::membership::change_members::MembershipChange;
 use crate::membership::feature_level::FeatureLevels;
@@ -111,7 +111,7 @@ impl Replica {
             membership_change: MembershipChange::default(),
             feature_levels: FeatureLevels::default(),
             transfers: LeaderTransfers::default(),
-            slow_leader: SlowLeader::default(),
+            policy: Policy::default(),
             ctx: Context {
                 core,
                 members,

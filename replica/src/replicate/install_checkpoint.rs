@@ -8,7 +8,7 @@
 //!
 //! A leader may have lost the checkpoint at which its log begins. It cannot offer a later one,
 //! because the follower would never get the records between the two checkpoints, which readers
-//! still need. The leader hands the leadership over instead.
+//! still need. The leader [gives way](crate::leadership) instead.
 //!
 //! On disk, the checkpoint is first written durably under a temporary name, then the log is reset
 //! to begin after the checkpoint, and then the checkpoint is renamed. After a power failure at any
@@ -36,10 +36,6 @@ const OFFER_EVERY_US: u64 = 500_000;
 /// If a checkpoint did not fit on this follower's disk, the follower ignores the leader's offers of
 /// a checkpoint for this long. Each new attempt decodes and writes the whole checkpoint again.
 const ROOM_US: u64 = 3_000_000;
-/// Time for which a leader without a checkpoint to offer waits before it hands over. It doubles
-/// with each attempt, up to about an hour, because the other voters may have none either.
-const HAND_OVER_US: u64 = 3_000_000;
-const DOUBLINGS_MAX: usize = 10;
 
 /// State of checkpoint transfers. It covers the checkpoints that this node offers as a leader, and
 /// the checkpoint that it receives as a follower.
@@ -48,11 +44,8 @@ pub(crate) struct Installs {
     /// The followers that need a checkpoint, each with the time at which the leader next offers it
     /// a checkpoint.
     offers: BTreeMap<NodeId, Tick>,
-    /// Since when followers have waited for a checkpoint that this leader does not have.
-    lacking_since: Option<Tick>,
-    /// How often this node has tried to hand over the leadership because it had no checkpoint to
-    /// offer.
-    hand_overs: usize,
+    /// Whether followers wait for a checkpoint that this leader does not have.
+    is_lacking: bool,
     fetching: Option<Fetch>,
     /// The last checkpoint that this node started to fetch. The field is cleared once the node has
     /// caught up with the leader's commit index.
@@ -97,12 +90,12 @@ impl Installs {
     /// Stops offering checkpoints to followers, after a loss of leadership.
     pub(crate) fn forget_offers(&mut self) {
         self.offers.clear();
-        self.lacking_since = None;
+        self.is_lacking = false;
     }
 
     /// Whether a follower waits for a checkpoint that this leader does not have.
     pub(crate) fn lacks_checkpoint(&self) -> bool {
-        self.lacking_since.is_some()
+        self.is_lacking
     }
 
     pub(crate) fn offers(&self) -> usize {
@@ -144,8 +137,7 @@ impl Installs {
         lags: &mut FollowerLags,
         now: Tick,
     ) {
-        let is_lacking = kept.is_none() && !self.offers.is_empty();
-        self.lacking_since = is_lacking.then(|| self.lacking_since.unwrap_or(now));
+        self.is_lacking = kept.is_none() && !self.offers.is_empty();
 
         let due: Vec<NodeId> = self.offers.iter().filter(|(_, at)| **at <= now).map(|(to, _)| *to).collect();
         for to in due {
@@ -166,27 +158,6 @@ impl Installs {
             }
             self.offers.insert(to, now.after(OFFER_EVERY_US));
         }
-    }
-
-    /// Tries to transfer the leadership if a follower has waited too long for a checkpoint that
-    /// this leader does not have. Each attempt picks the next up-to-date voter. Returns whether an
-    /// attempt was due, even if no transfer could be started.
-    pub(crate) fn maybe_transfer_leadership(&mut self, ctx: &mut Context, now: Tick) -> bool {
-        let wait_us = HAND_OVER_US << self.hand_overs.min(DOUBLINGS_MAX);
-        if self.lacking_since.take_if(|since| now.since(*since) >= wait_us).is_none() {
-            return false;
-        }
-
-        let core = &ctx.core;
-        let current = core.progress().filter(|follower| follower.matched >= core.commit());
-        let voters = current.map(|follower| follower.node).filter(|node| core.membership().is_voter(*node));
-        let successors = Vec::from_iter(voters);
-        if let Some(turn) = self.hand_overs.checked_rem(successors.len()) {
-            // This fails only while another transfer is in progress.
-            let _ = ctx.core.transfer(now, successors[turn]);
-        }
-        self.hand_overs += 1;
-        true
     }
 
     /// Starts fetching the checkpoint at `base` that the leader offers, unless a transfer is in

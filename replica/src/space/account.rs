@@ -124,13 +124,6 @@ pub(super) struct RefusedRequest {
     pub(super) noticed: Tick,
 }
 
-/// When this leader first and last tried to hand over to a node with room.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct HandOverAttempts {
-    pub(super) first: Tick,
-    pub(super) last: Tick,
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct Account {
     pub(super) written: Written,
@@ -165,9 +158,8 @@ pub(crate) struct Account {
     /// for lagging followers, backups or uploads.
     pub(crate) is_starved: bool,
     pub(super) led_since: Option<Tick>,
-    pub(super) handing_over: Option<HandOverAttempts>,
-    /// Since when this leader has refused new data that silent voters might have room for.
-    pub(super) needs_silent_since: Option<Tick>,
+    /// Since when this leader has lacked room that another leader would have.
+    pub(super) handing_over_since: Option<Tick>,
     /// The log bytes that each caller has used for changes of cursors, groups and locks during the
     /// current second. `rations_second` is the number of that second.
     rations: HashMap<Arc<str>, i64>,

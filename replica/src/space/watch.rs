@@ -2,11 +2,12 @@
 //! leadership away from a node that has no room for new data.
 
 use graven_protocol::space::SPACE_LEVEL;
-use graven_raft::{NodeId, Tick, quorum};
+use graven_raft::{Follower, NodeId, Tick, quorum};
 
-use super::account::{Balance, ClusterLimits, HandOverAttempts, RefusedRequest, unsigned};
+use super::account::{Balance, ClusterLimits, RefusedRequest, unsigned};
 use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed};
 use crate::effect::{Now, Rejection};
+use crate::leadership::Cause;
 use crate::membership::Members;
 use crate::replica::Replica;
 
@@ -66,13 +67,16 @@ impl Replica {
         self.ctx.leads() && (is_full || (account.is_enforced && lacks_room))
     }
 
-    /// Whether `follower` has reported so little disk space that, as leader, it would have to hand
-    /// the leadership over again.
-    #[must_use]
-    pub fn lacks_room(&self, follower: NodeId, now: Tick) -> bool {
+    /// Whether `follower` has enough disk space to keep the leadership, as far as it has reported.
+    pub(crate) fn has_room(&self, follower: &Follower, now: Tick) -> bool {
         let account = &self.ctx.space;
         let margin = account.majority_obligations.margin;
-        self.reported_limit(follower, now).is_some_and(|limit| limit - account.spent() < margin)
+        !follower.full && self.reported_limit(follower.node, now).is_none_or(|limit| limit - account.spent() >= margin)
+    }
+
+    /// Whether `follower` belongs to the majority for whose room a leader without any gives way.
+    pub(crate) fn has_clearly_more_room(&self, follower: NodeId, now: Tick) -> bool {
+        self.reported_limit(follower, now) > Some(self.ctx.space.limits.elsewhere)
     }
 
     /// The names of the members that this leader knows to have little or no room.
@@ -113,7 +117,11 @@ impl Replica {
         account.majority_obligations =
             account.obligations.with_less_room(capacity, account.disk.segment, own_limit - limits.majority);
 
-        self.maybe_transfer_leadership(now);
+        let should_hand_over = leads && is_tight && limits.elsewhere - account.spent() >= account.wanted();
+        account.handing_over_since = should_hand_over.then(|| account.handing_over_since.unwrap_or(now));
+        if should_hand_over {
+            self.give_way(Cause::NoRoom, now);
+        }
     }
 
     fn reported_limit(&self, node: NodeId, now: Tick) -> Option<i64> {
@@ -158,7 +166,7 @@ impl Replica {
         // disks as they fill.
         let advantage = account.obligations.file + account.obligations.margin;
         let is_new = account.is_enforced && account.led_since.is_some_and(|since| now.since(since) < FIRST_REPORTS_US);
-        let has_given_up = account.handing_over.is_some_and(|attempts| now.since(attempts.first) > HAND_OVER_US);
+        let has_given_up = account.handing_over_since.is_some_and(|since| now.since(since) > HAND_OVER_US);
         let elsewhere = reached(-UNLIMITED, -UNLIMITED) - advantage;
         let expected = if is_new && self.reports.heard().len() < self.ctx.core.progress().count() {
             UNLIMITED
@@ -168,34 +176,6 @@ impl Replica {
             elsewhere
         };
         ClusterLimits { majority, least, elsewhere, expected }
-    }
-
-    fn maybe_transfer_leadership(&mut self, now: Tick) {
-        let account = &self.ctx.space;
-        let ClusterLimits { elsewhere, .. } = account.limits;
-        if !self.ctx.leads() || account.tight_since.is_none() || elsewhere - account.spent() < account.wanted() {
-            self.ctx.space.handing_over = None;
-            return;
-        }
-
-        let core = &self.ctx.core;
-        let has_room = |node| core.membership().is_voter(node) && self.reported_limit(node, now) > Some(elsewhere);
-        let candidates = core.progress().filter(|follower| has_room(follower.node));
-        let Some(successor) = candidates.max_by_key(|follower| follower.matched).map(|follower| follower.node) else {
-            return;
-        };
-
-        // Pause between attempts, because a leadership transfer blocks all proposals, including
-        // those that free space.
-        let pause_us = 4 * core.peer_timeout_us(successor);
-        if account.handing_over.is_some_and(|attempts| now.since(attempts.last) < pause_us) {
-            return;
-        }
-        let first = account.handing_over.map_or(now, |attempts| attempts.first);
-        self.ctx.space.handing_over = Some(HandOverAttempts { first, last: now });
-
-        // This fails only while another transfer is in progress.
-        let _ = self.ctx.core.transfer(now, successor);
     }
 }
 

@@ -177,7 +177,7 @@ impl Brokers {
         if in_rack(&node.identity().node).is_some() {
             return None;
         }
-        keeping_up.keys().find_map(in_rack)
+        keeping_up.iter().find_map(in_rack)
     }
 
     /// Builds cluster metadata that redirects a client: it lists all brokers except this node. If

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use graven_replica::{Answer, Now, Rejection};
 use tokio::sync::oneshot;
+use tracing::info;
 
 use super::Protocol;
 use crate::requests::input::ReplicaRequest;
@@ -25,6 +26,8 @@ impl Protocol {
             let _ = done.send(());
             return;
         };
+
+        info!("this node hands the leadership over, because it is stopping");
         let (request, answer) =
             ReplicaRequest::new(move |replica, now, request| replica.transfer(now, request, successor));
         self.start_request(now, request);
