@@ -130,7 +130,7 @@ impl Replica {
 
     /// Handles a control message from a peer.
     pub fn receive(&mut self, now: Now, from: NodeId, message: Message) {
-        if self.divergence.ignores(&self.ctx, now.tick, from) {
+        if self.divergence.ignores(&self.ctx, now.tick, from) || self.is_premature(from, &message) {
             return;
         }
 

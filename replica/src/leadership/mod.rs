@@ -12,7 +12,7 @@ mod zones;
 
 use std::collections::BTreeMap;
 
-use graven_raft::{NodeId, Term, Tick};
+use graven_raft::{Message, NodeId, Term, Tick};
 
 pub(crate) use self::cause::Cause;
 use self::cause::Wait;
@@ -133,6 +133,16 @@ impl Replica {
         {
             self.begin_attempt(if self.ctx.disk.is_full { Cause::FullDisk } else { Cause::StalledDisk }, to);
         }
+    }
+
+    /// Whether `message` would depose this node before its successor has asked for votes.
+    ///
+    /// The successor answers with its new term while it still syncs its own vote. If the heartbeats
+    /// ended then, a node with a faster disk would win the election, usually this one. So the
+    /// leader ignores those answers, as if they were lost, until the transfer ends.
+    pub(crate) fn is_premature(&self, from: NodeId, message: &Message) -> bool {
+        let (Message::HeartbeatReply { term, .. } | Message::AppendReply { term, .. }) = message else { return false };
+        self.policy.is_handing_over() && self.ctx.core.transferring() == Some(from) && *term > self.ctx.core.term()
     }
 
     fn begin_attempt(&mut self, cause: Cause, to: NodeId) {
