@@ -1,5 +1,7 @@
 //! Lasting conditions of nodes and links, each of which can make a leader give way.
 
+use graven_replica::Placement;
+
 use crate::rng::Rng;
 
 /// The conditions of a whole cluster.
@@ -25,12 +27,16 @@ pub(super) struct Conditions {
     pub(super) is_damaged: bool,
     /// Applies only if a node is [lagging](Mix::lagging).
     pub(super) loses_checkpoints: bool,
+    pub(super) zone: Option<u64>,
+    pub(super) leader_zones: Vec<u64>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Space {
     #[default]
     Roomy,
+    /// Tight after some dozen appends.
+    Scarce,
     Tight,
     Full,
 }
@@ -57,7 +63,7 @@ impl Mix {
             mix.node_mut(node).sync_us = rng.between(slow_us / 4 * 3, slow_us);
         }
         for node in draw_nodes(rng, nodes, 650) {
-            mix.node_mut(node).space = *rng.pick(&[Space::Tight, Space::Full]);
+            mix.node_mut(node).space = *rng.pick(&[Space::Scarce, Space::Tight, Space::Full]);
         }
         for node in draw_nodes(rng, nodes, 250) {
             mix.node_mut(node).is_damaged = true;
@@ -69,7 +75,6 @@ impl Mix {
         mix.down = rng.chance(250).then(|| rng.between(1, nodes + 1));
         mix.lagging = (mix.down.is_none() && rng.chance(150)).then(|| rng.between(2, nodes + 1));
         mix.is_distant = rng.chance(300);
-        mix.loses_large_packets = rng.chance(100).then(|| rng.between(1, nodes + 1));
         mix.turns_per_append = *rng.pick(&[1, 5, 12]);
 
         // Each cut has an end in the same minority, so the other nodes all reach each other.
@@ -78,7 +83,28 @@ impl Mix {
                 mix.cuts.extend((one + 1..=nodes).filter(|_| rng.chance(400)).map(|other| (one, other)));
             }
         }
+
+        // Without a healthy majority, which P14 requires, the Raft core lets a leader that loses
+        // large packets step down and win again for ever.
+        let lossy = rng.between(1, nodes + 1);
+        let is_healthy = |node: &u64| ![Some(lossy), mix.lagging].contains(&Some(*node)) && mix.has_room(*node);
+        let has_healthy_majority = mix.cuts.is_empty() && 2 * (1..=nodes).filter(is_healthy).count() as u64 > nodes;
+        mix.loses_large_packets = (has_healthy_majority && rng.chance(300)).then_some(lossy);
+
+        if rng.chance(600) {
+            mix.draw_zones(rng);
+        }
         mix
+    }
+
+    /// Spreads the nodes over three zones. Some nodes disagree about the preferred ones.
+    fn draw_zones(&mut self, rng: &mut Rng) {
+        let draw_preferred = |rng: &mut Rng| Vec::from_iter((0..rng.between(1, 3)).map(|_| rng.below(3)));
+        let common = draw_preferred(rng);
+        for node in &mut self.nodes {
+            node.zone = rng.chance(900).then(|| rng.below(3));
+            node.leader_zones = if rng.chance(850) { common.clone() } else { draw_preferred(rng) };
+        }
     }
 
     pub(super) fn node(&self, node: u64) -> &Conditions {
@@ -98,8 +124,21 @@ impl Mix {
     }
 
     pub(super) fn has_majority_with_room(&self) -> bool {
-        let has_room = |node: &u64| self.node(*node).space == Space::Roomy && self.down != Some(*node);
-        2 * (1..=self.nodes.len() as u64).filter(has_room).count() > self.nodes.len()
+        2 * (1..=self.nodes.len() as u64).filter(|node| self.has_room(*node)).count() > self.nodes.len()
+    }
+
+    fn has_room(&self, node: u64) -> bool {
+        self.node(node).space == Space::Roomy && self.down != Some(node)
+    }
+}
+
+impl Conditions {
+    pub(super) fn placement(&self) -> Placement {
+        Placement {
+            zone: self.zone.map(|zone| zone.to_string()),
+            leader_zones: self.leader_zones.iter().map(u64::to_string).collect(),
+            write_us: self.sync_us,
+        }
     }
 }
 
@@ -122,8 +161,9 @@ impl Space {
     pub(super) fn free_bytes(self) -> u64 {
         match self {
             Space::Roomy => 1 << 30,
+            Space::Scarce => 128 << 10,
             // Less than a node sets aside for its own work.
-            Space::Tight => 128 << 10,
+            Space::Tight => 16 << 10,
             Space::Full => 0,
         }
     }

@@ -9,12 +9,12 @@
 //! |---|---|
 //! | any leader can see all that makes a successor unfit | one for each node |
 //! | it has a [hidden fault](Mix::has_hidden_fault), so leaders must probe | [`PROBES_MAX`] for each node |
-//!
-//! A damaged leader tries again with each report of its damage, for the minute in which it
-//! abstains. Slower nodes may lose each of those elections to it, so they are allowed on top.
 
 mod mix;
+#[cfg(all(test, feature = "all-tests"))]
+mod tests;
 
+use graven_raft::NodeId;
 use graven_replica::Replica;
 
 use self::mix::{Mix, Space};
@@ -141,9 +141,7 @@ impl<'a> Trial<'a> {
     /// Runs until a leader has lasted for [`REST_US`].
     fn come_to_rest(&mut self) -> Checked {
         let per_node = if self.mix.has_hidden_fault() { PROBES_MAX } else { 1 };
-        let is_any_damaged = self.mix.nodes.iter().any(|node| node.is_damaged);
-        let retries = if is_any_damaged { DAMAGE_US / REPAIR_EVERY_US } else { 0 };
-        let limit = per_node * self.mix.nodes.len() as u64 + retries;
+        let limit = per_node * self.mix.nodes.len() as u64;
         let elections_before = self.cluster.stats.elections;
 
         loop {
@@ -186,11 +184,17 @@ impl<'a> Trial<'a> {
         self.cluster.run_for(TURN_US)
     }
 
-    /// Does the work of a daemon's threads: measures the disk, reports damage, and writes the log.
+    /// Does the work of a daemon's threads: reports disk space, zones and damage, and writes logs.
     fn run_chores(&mut self, node: u64) -> Checked {
         let age_us = self.cluster.now_us - self.began_us;
         if self.turns.is_multiple_of(1_000_000 / TURN_US) {
             self.cluster.measure_disk(node, self.cluster.node(node).life)?;
+
+            let own = self.mix.node(node).placement();
+            let is_known = |peer: &u64| *peer != node && self.cluster.network.connects(node, *peer);
+            let peers = (1..=self.mix.nodes.len() as u64).filter(is_known);
+            let peers = peers.map(|peer| (NodeId(peer), self.mix.node(peer).placement())).collect();
+            self.cluster.input(node, |replica, _| replica.set_placements(&own, &peers))?;
         }
         if self.mix.node(node).is_damaged && self.turns.is_multiple_of(REPAIR_EVERY_US / TURN_US) {
             self.cluster.input(node, |replica, now| replica.note_damage(now, age_us < DAMAGE_US))?;
