@@ -8,7 +8,7 @@
 //! | the mix | elections |
 //! |---|---|
 //! | any leader can see all that makes a successor unfit | one for each node |
-//! | it has a [hidden fault](Mix::has_hidden_fault), so leaders must probe | [`PROBES_MAX`] for each node |
+//! | it has a fault that leaders cannot see, so they must probe | [`PROBES_MAX`] for each node |
 
 mod mix;
 #[cfg(all(test, feature = "all-tests"))]
