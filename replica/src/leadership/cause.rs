@@ -75,7 +75,9 @@ pub(super) struct Wait {
 
 impl Wait {
     pub(super) fn length_us(&self, cause: Cause) -> u64 {
-        (cause.first_wait_us() << self.hand_overs.min(DOUBLINGS_MAX)).min(WAIT_MAX_US)
+        let excused = if cause == Cause::Zone { EXCUSED_RETURNS } else { 0 };
+        let doublings = self.hand_overs.saturating_sub(excused).min(DOUBLINGS_MAX);
+        (cause.first_wait_us() << doublings).min(WAIT_MAX_US)
     }
 
     pub(super) fn back_off(&mut self, now: Tick) {
@@ -90,6 +92,9 @@ impl Wait {
     }
 }
 
+/// Restarts and upgrades move the leadership out of its zones too, so the wait for a zone does not
+/// double for its first returns.
+const EXCUSED_RETURNS: usize = 2;
 const DOUBLINGS_MAX: usize = 10;
 const WAIT_MAX_US: u64 = 3_600_000_000;
 /// A round takes a wait for each of up to seven voters, and what their successors wait.

@@ -358,9 +358,9 @@ fn a_preferred_leader_that_reaches_no_room_gets_an_ever_smaller_share_of_the_tim
         mix.turns_per_append = 5;
     };
     with(5, arrange, |trial| {
-        // Node 1 leads for a minute each time, and node 3 for 10, 20, 40 and 80 s.
+        // Node 1 leads for a minute each time, and node 3 for 10, 10, 10, 20 and 40 s.
         assert_eq!(trial.leader_at(380), Some(3));
-        assert_eq!((trial.logged(HIDDEN_ROOM), trial.logged(ZONE)), (4, 3));
+        assert_eq!((trial.logged(HIDDEN_ROOM), trial.logged(ZONE)), (5, 4));
     });
 }
 
@@ -371,11 +371,14 @@ fn a_wait_that_has_doubled_is_forgotten_after_a_quiet_time() {
         mix.make_idle();
     };
     with(3, arrange, |trial| {
-        assert_eq!(trial.leader_at(800), Some(2));
-        trial.cluster.ask_transfer(2, 1);
+        // The first two returns are excused, and the third doubles the wait.
+        for (transfer_s, wait_s) in [(20, 10), (40, 10), (60, 20), (1200, 10)] {
+            assert_eq!(trial.leader_at(transfer_s), Some(2));
+            trial.cluster.ask_transfer(2, 1);
 
-        assert_eq!(trial.leader_at(801), Some(1));
-        assert_eq!(trial.leader_at(812), Some(2));
+            assert_eq!(trial.leader_at(transfer_s + wait_s - 1), Some(1));
+            assert_eq!(trial.leader_at(transfer_s + wait_s + 2), Some(2));
+        }
     });
 }
 
