@@ -12,6 +12,7 @@ use crate::core::Core;
 use crate::errors::TransferError;
 use crate::message::Message;
 use crate::output::Output;
+use crate::paths::SYNC_MAX_US;
 use crate::progress::Progress;
 use crate::quorum;
 use crate::types::{LogId, NodeId, Role, Term, Tick};
@@ -89,6 +90,11 @@ impl Core {
     pub(crate) fn await_successor(&mut self) {
         let voters = self.progress.iter().filter(|follower| self.log.membership().is_voter(follower.node));
         let slowest_us = voters.map(|follower| self.store_time_us(follower.node)).max().unwrap_or(0);
+
+        // The driver may have dropped the target's latest answers, so the target counts even if it
+        // seems dead.
+        let target = self.transfer.as_ref().and_then(|transfer| self.follower_at(transfer.to));
+        let slowest_us = slowest_us.max(target.map_or(0, |at| self.progress[at].store_us.min(SYNC_MAX_US)));
 
         if let Some(transfer) = self.transfer.as_mut().filter(|transfer| transfer.timeout_now_sent) {
             transfer.deadline = transfer.deadline.after(3 * slowest_us);

@@ -453,7 +453,7 @@ impl Replica {
             self.ctx.replies.refuse(self.proposals.drain_requests(), &Rejection::NotLeader { leader });
             self.ctx.replies.refuse(self.proposals.commands.deposed(), &Rejection::NotLeader { leader });
             self.proposals.deposed();
-            self.policy.deposed();
+            self.policy.deposed(leader);
             self.sender.forget();
             self.stage_timer.forget();
             self.installs.forget_offers();

@@ -36,9 +36,16 @@ pub(crate) struct Policy {
     /// The cause of the transfer in progress, and the term in which it began.
     attempt: Option<(Cause, Term)>,
     pause: Option<Pause>,
-    /// The voters that have lately failed to take over, each with the time of its first failure.
-    failed: BTreeMap<NodeId, Tick>,
+    /// The voters that have lately failed to take over.
+    failed: BTreeMap<NodeId, Failures>,
     unreported_failure: Option<(NodeId, Rejection)>,
+}
+
+/// One voter's run of failures to take over.
+#[derive(Debug, Clone, Copy)]
+struct Failures {
+    since: Tick,
+    is_reported: bool,
 }
 
 /// The time after a transfer in which only a more urgent cause starts another. A transfer blocks
@@ -54,9 +61,14 @@ impl Policy {
         self.attempt.is_some()
     }
 
-    pub(crate) fn deposed(&mut self) {
+    pub(crate) fn deposed(&mut self, leader: Option<NodeId>) {
         self.slow_disk = SlowDisk::default();
         self.keeping_up = KeepingUp::default();
+
+        // A successor may win after its transfer has timed out.
+        if let Some(leader) = leader.filter(|_| !self.is_handing_over()) {
+            self.failed.remove(&leader);
+        }
     }
 
     /// How long `cause` must last before this node gives way.
@@ -70,7 +82,7 @@ impl Policy {
 }
 
 impl Replica {
-    /// Takes the voter that has just failed to take over, and the reason, for the node's log.
+    /// Takes the voter that has repeatedly failed to take over, and the reason, for the node's log.
     #[must_use]
     pub fn take_failed_hand_over(&mut self) -> Option<(NodeId, Rejection)> {
         self.policy.unreported_failure.take()
@@ -81,16 +93,17 @@ impl Replica {
         let policy = &mut self.policy;
         policy.waits.iter_mut().for_each(|(cause, wait)| wait.maybe_forget(*cause, now));
         if !policy.is_handing_over() {
-            policy.failed.retain(|_, since| now.since(*since) < RETRIES_US + SHUNNED_US);
+            policy.failed.retain(|_, failures| now.since(failures.since) < RETRIES_US + SHUNNED_US);
         }
 
         // New records prove that some leader has found room, so the next search starts afresh.
         let next_offset = self.ctx.log.last().next_offset;
-        if std::mem::replace(&mut policy.next_offset, next_offset) != next_offset {
+        let has_new_records = std::mem::replace(&mut policy.next_offset, next_offset) != next_offset;
+        if has_new_records {
             policy.wait(Cause::HiddenRoom).hand_overs = 0;
         }
 
-        self.maybe_probe(Cause::HiddenRoom, self.may_room_be_hidden(now), now);
+        self.maybe_probe(Cause::HiddenRoom, !has_new_records && self.may_room_be_hidden(now), now);
         self.maybe_probe(Cause::LostCheckpoint, self.installs.lacks_checkpoint(), now);
         self.sample_keeping_up(now);
         if !self.policy.preferred.is_empty() {
@@ -171,8 +184,13 @@ impl Replica {
 
         if ok {
             self.policy.failed.remove(&to);
-        } else if !is_retry {
-            self.policy.failed.insert(to, now);
+            return;
+        }
+
+        // A voter that was only busy succeeds at a retry, so the warning waits for the last one.
+        let failures = self.policy.failed.entry(to).or_insert(Failures { since: now, is_reported: false });
+        if !failures.is_reported && until.since(failures.since) >= RETRIES_US {
+            failures.is_reported = true;
             self.policy.unreported_failure = Some((to, transfer_rejection(&self.ctx, now, to)));
         }
     }

@@ -43,7 +43,8 @@ impl Replica {
             Cause::HiddenRoom => self.has_room(follower, now),
             Cause::SlowDisk => self.has_room(follower, now) && policy.slow_disk.was_quick(node),
             Cause::Zone => {
-                let is_shunned = policy.failed.get(&node).is_some_and(|since| now.since(*since) >= RETRIES_US);
+                let is_shunned =
+                    policy.failed.get(&node).is_some_and(|failures| now.since(failures.since) >= RETRIES_US);
                 let has_kept_up = policy.keeping_up.for_us(node, now) >= policy.wait_us(cause);
                 policy.preferred.contains(&node) && has_kept_up && !is_shunned
             }

@@ -27,7 +27,9 @@ impl Protocol {
             return;
         };
 
-        info!("this node hands the leadership over, because it is stopping");
+        if self.replica.core().transferring().is_none() {
+            info!("this node hands the leadership over, because it is stopping");
+        }
         let (request, answer) =
             ReplicaRequest::new(move |replica, now, request| replica.transfer(now, request, successor));
         self.start_request(now, request);

@@ -97,6 +97,23 @@ fn a_damaged_leader_passes_over_a_dead_follower_and_votes_for_the_other() {
 }
 
 #[test]
+fn a_damaged_leader_waits_for_a_successor_whose_vote_is_slower_than_its_last_sync() {
+    let arrange = |mix: &mut Mix| {
+        mix.node_mut(3).sync_us = 100_000;
+        mix.make_idle();
+    };
+    with(3, arrange, |trial| {
+        trial.leader_at(1);
+        trial.cluster.stop(2, false);
+        trial.leader_at(2);
+        trial.cluster.hang_disk(3, 400_000);
+        trial.note_damage(1, true);
+
+        assert_eq!(trial.leader_at(4), Some(3));
+    });
+}
+
+#[test]
 fn the_hand_overs_of_the_raft_core_are_logged_with_their_causes() {
     let arrange = |mix: &mut Mix| mix.node_mut(1).space = Space::Full;
     with(3, arrange, |trial| {
@@ -339,7 +356,8 @@ fn a_preferred_voter_that_fails_is_tried_for_five_seconds_and_then_a_minute_late
             trial.note_damage(2, true);
             assert_eq!(trial.leader_at(mended_s), Some(1));
             let leader = trial.cluster.node_mut(1).process.as_mut().expect("up");
-            assert_eq!(leader.replica.take_failed_hand_over().map(|(node, _)| node), Some(NodeId(2)));
+            let warned_of = leader.replica.take_failed_hand_over().map(|(node, _)| node);
+            assert_eq!(warned_of, (mended_s > 15).then_some(NodeId(2)));
 
             trial.note_damage(2, false);
             assert_eq!(trial.leader_at(mended_s.max(leads_s - 5)), Some(1));
