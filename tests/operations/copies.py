@@ -159,6 +159,23 @@ def damage_after_two_passes(log: Log, random: Random) -> None:
     site.start("n1")
 
 
+def unfinished_second_pass(log: Log, random: Random) -> None:
+    """A repair of such a copy could keep only the leftovers, so the first advice must be to copy again."""
+    site = log.site
+    name = random.choice(site.names)
+    directories = f"hosts/{name}/ target/{name}/"
+    copy_first_pass(site, name, random)
+    write_and_trim(log, random)
+    site.stop(name)
+    site.must(f"rsync -a --checksum --exclude released {directories}")
+
+    if (refusal := site.run(f"graven wal verify target/{name}/data")).returncode != 0:
+        advice = refusal.stderr.split("--accept-data-loss")[0]
+        site.must(f"{advised(advice, 'rsync')} {directories}")
+    site.must(f"rm -r hosts/{name}; mv target/{name} hosts; rmdir target")
+    site.start(name)
+
+
 def move_by_the_manual(log: Log, random: Random) -> None:
     site = log.site
     name = random.choice(site.names)
@@ -255,6 +272,7 @@ STEPS: list[Callable[[Log, Random], None]] = [
     move_in_two_passes,
     move_in_two_passes,
     damage_after_two_passes,
+    unfinished_second_pass,
     move_by_the_manual,
     move_to_another_host,
     put_cold_copy_back,

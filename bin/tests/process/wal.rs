@@ -189,6 +189,20 @@ fn every_hole_is_named() {
 }
 
 #[test]
+fn a_repair_names_a_lost_end_that_only_a_checkpoint_shows() {
+    let dev = stopped();
+    let dir = data(&dev);
+    for name in files(&dir).into_keys().filter(|name| name.ends_with(".seg")).skip(1) {
+        std::fs::remove_file(dir.join(name)).expect("removed");
+    }
+
+    let plan = &json(&wal(&["repair", "--json"], &dir).expect(6))[0];
+    assert!(plan["reason"].as_str().is_some_and(|reason| reason.contains("a checkpoint covers")), "{plan}");
+    wal(&["repair", "--accept-data-loss"], &dir).expect(0);
+    assert!(wal(&["repair"], &dir).expect(0).text().contains("nothing to repair"));
+}
+
+#[test]
 fn a_repair_needs_consent_and_keeps_every_byte() {
     let mut dev = stopped();
     let dir = data(&dev);

@@ -28,6 +28,12 @@ pub const OVER_NEWER_FILES: &str = "if all nodes were put back to a cold copy th
     directories, newer files have stayed behind: on each node, move the data directory away and unpack the copy again \
     (\"Cold copies\" in docs/operate/backup.md)";
 
+/// Advice that must precede every repair, because repairing an unfinished copy can cut off records
+/// that its original still has.
+#[doc(hidden)]
+pub const UNFINISHED_COPY: &str = "if this directory is a copy that has not run yet, repair nothing, and copy the \
+    stopped original again with `rsync -a --delete --checksum`";
+
 const FILE: &str = "cold-copy";
 const KEEP_TOKENS: &str = "keep-tokens";
 const VOID_TOKENS: &str = "void-tokens";

@@ -19,7 +19,7 @@ use crate::disk::leftovers::open_without_leftovers;
 use crate::disk::machine_files;
 use crate::disk::newest_segment::find_lost_segment;
 use crate::errors::StartError;
-use crate::init::cold_copy::OVER_NEWER_FILES;
+use crate::init::cold_copy::{OVER_NEWER_FILES, UNFINISHED_COPY};
 use crate::transfer::divergence;
 
 /// Number of segments to preallocate: one in reserve, plus enough for [`READY_BYTES`].
@@ -66,7 +66,8 @@ pub(crate) fn open_log(
 
     if let Some(lost) = find_lost_segment(&dir, &recovered.identity, recovered.last_index) {
         let alone = "a node without peers accepts the loss with `graven wal repair --accept-data-loss`";
-        let why = format!("{lost}; put its own segment back if you have it; {OVER_NEWER_FILES}; {alone}");
+        let why =
+            format!("{lost}; put its own segment back if you have it; {UNFINISHED_COPY}; {OVER_NEWER_FILES}; {alone}");
         return Err(StartError::InDoubt { dir, why });
     }
 

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use graven_node::config::{LogFormat, LogSection, NodeConfig};
-use graven_node::init::cold_copy::OVER_NEWER_FILES;
+use graven_node::init::cold_copy::{OVER_NEWER_FILES, UNFINISHED_COPY};
 use graven_node::init::recover::newest_place;
 use graven_node::start::daemon::{DaemonError, Options};
 use graven_node::{Fatal, StartError};
@@ -115,21 +115,29 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
         DaemonError::Start(StartError::Restore { source: RestoreError::Shortened { .. }, .. }) => {
             let repair = format!("graven wal repair {} --accept-data-loss", quoted(data_dir));
             let alone = format!("a node without peers accepts the loss with `{repair}`");
-            replacement.of_damaged(format!("{error}; {OVER_NEWER_FILES}; {alone}"), WITH_LEADER)
+            replacement.of_damaged(format!("{error}; {UNFINISHED_COPY}; {OVER_NEWER_FILES}; {alone}"), WITH_LEADER)
         }
         DaemonError::Start(StartError::Read { .. } | StartError::Restore { .. }) => {
-            replacement.of_damaged(error, WITH_LEADER)
+            replacement.of_damaged(format!("{error}; {UNFINISHED_COPY}; {FROM_BACKUP}"), WITH_LEADER)
         }
-        DaemonError::Start(StartError::Unmendable { .. }) if !data_dir.join(RELEASED_FILE).exists() => {
+        DaemonError::Start(StartError::Unmendable { alone, .. }) if !data_dir.join(RELEASED_FILE).exists() => {
             let lost = format!("the file `{RELEASED_FILE}` is missing too, so trimmed segments count as lost");
-            replacement.of_damaged(format!("{error}; {lost}"), "if you cannot put it back, ")
+            let what = format!("{error}; {lost}; {UNFINISHED_COPY}");
+            if *alone {
+                Failure::new(ErrorCode::Damaged, format!("{what}; {FROM_BACKUP}"))
+            } else {
+                replacement.of_damaged(what, "if you cannot put it back, ")
+            }
         }
         DaemonError::Start(StartError::Unmendable { dir, alone: true, .. }) => {
             let dir = dir.display();
             let next = format!(
                 "`graven wal repair {dir} --accept-data-loss` ends the log before the damage and keeps the rest in a separate directory"
             );
-            Failure::new(ErrorCode::Damaged, format!("{error}; {OVER_NEWER_FILES}; otherwise {next}"))
+            Failure::new(
+                ErrorCode::Damaged,
+                format!("{error}; {UNFINISHED_COPY}; {OVER_NEWER_FILES}; otherwise {next}; {FIRST_SEGMENT}"),
+            )
         }
         // The node's log differs from another node's. The node must stay down: after a restart it
         // would serve records that no other node has.
@@ -137,7 +145,7 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
             replacement.of_damaged(error, "if this node's log is the wrong one, ")
         }
         DaemonError::Start(StartError::Unmendable { .. }) => {
-            replacement.of_damaged(format!("{error}; {OVER_NEWER_FILES}"), WITH_LEADER)
+            replacement.of_damaged(format!("{error}; {UNFINISHED_COPY}; {OVER_NEWER_FILES}"), WITH_LEADER)
         }
         DaemonError::Start(StartError::InDoubt { .. }) => replacement.of_damaged(error, WITH_LEADER),
 
@@ -147,6 +155,8 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
 
 /// The words that precede the advice to replace a damaged node.
 const WITH_LEADER: &str = "if the other nodes have a leader, ";
+const FROM_BACKUP: &str = "a node without peers needs its missing files back, or `graven restore`";
+const FIRST_SEGMENT: &str = "no repair replaces the log's first segment: put it back, or use `graven restore`";
 
 /// The denied call on one of the node's files that has caused `error`, if any.
 fn denial(error: &DaemonError, config: &NodeConfig) -> Option<Denied> {
@@ -295,7 +305,8 @@ fn log_failure(error: &OpenError, config: &NodeConfig, replacement: &Replacement
 }
 
 /// The remedy for a data directory with another node's files.
-pub(crate) const MIXED_UP: &str = "if the files of two nodes were mixed up, put them back, or move a single foreign \
+pub(crate) const MIXED_UP: &str = "if this directory was copied over another node's, copy the original again into an \
+     empty directory; if the files of two nodes were mixed up, put them back, or move a single foreign \
      segment away so that the node fetches it";
 
 const SERVICE_WRITES: &str = "for the service, which may write only in the node's directory and below /var/log, add the directory to \

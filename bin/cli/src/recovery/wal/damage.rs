@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use graven_frame::Kind;
-use graven_node::init::cold_copy::OVER_NEWER_FILES;
+use graven_node::init::cold_copy::{OVER_NEWER_FILES, UNFINISHED_COPY};
 use graven_node::internals::{NEWEST_SEGMENT_FILE, denial_in, find_leftovers, find_lost_segment};
 use graven_replica::LogOffset;
 use graven_replica::disk::proven_release::{LogExtent, proven_release};
@@ -181,7 +181,7 @@ impl Flaw {
                 "`graven start` sets the damaged checkpoint aside and starts without it".to_owned()
             }
             Flaw::Checkpoint { .. } | Flaw::Headless { .. } => {
-                "`graven start` fetches what is missing from the other nodes, or says why it cannot; a single node is created again from a backup with `graven restore`"
+                "{UNFINISHED_COPY}; otherwise `graven start` fetches what is missing from the other nodes, or says why it cannot; a single node is created again from a backup with `graven restore`"
                     .to_owned()
             }
             Flaw::Misplaced { why: Misplaced::Foreign, file } => format!("move {file} away"),

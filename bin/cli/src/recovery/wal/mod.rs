@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use graven_node::internals::{find_leftovers, forget_newest_segment};
-use graven_replica::disk::restore::CUT_CHECKPOINTS;
+use graven_replica::disk::restore::{CUT_CHECKPOINTS, committed_by_checkpoints};
 use graven_wal::inspect::{self, EntryInfo, Inspection, SegmentInfo, SegmentState};
 use graven_wal::leftovers::Leftovers;
 use graven_wal::repair::Hole;
@@ -25,6 +25,7 @@ use crate::Global;
 use crate::context::in_use;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::nodes::permissions::Denied;
+use crate::nodes::start::MIXED_UP;
 use crate::out::{self, Out, human_size, note};
 
 pub(crate) mod damage;
@@ -245,7 +246,19 @@ fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
             salvage(&leftovers.hide(ReadOnlyDisk::open(dir, global)), Consent::DryRun)
         }
     });
-    let plan = plan.map_err(|error| denied(&error, dir).unwrap_or_else(|| failure(&error, dir)))?;
+    let mut plan = plan.map_err(|error| denied(&error, dir).unwrap_or_else(|| failure(&error, dir)))?;
+
+    // An intact log may still have lost its end, which only a checkpoint shows.
+    let covered = committed_by_checkpoints(&RealDisk::open(dir)).0;
+    if let Some((_, last)) = plan.keeps
+        && plan.reason.is_none()
+        && covered > last
+    {
+        plan.reason = Some(format!("the log ends at entry {last}, but a checkpoint covers entry {covered}"));
+        plan.loses = Some((last + 1, covered));
+        plan.quarantine = Some(CUT_CHECKPOINTS.to_owned());
+        plan.done = accept_data_loss;
+    }
 
     if accept_data_loss && let Some((_, last)) = plan.keeps {
         // Move aside the checkpoints that cover truncated entries, because the node would trust
@@ -307,7 +320,9 @@ fn plan_text(plan: &SalvagePlan, dir: &Path) -> String {
     if is_journal {
         text.extend(reason.split("; ").map(|part| format!("  {part}\n")));
     } else {
-        text.push_str(&format!("  keep {}\n  lose {}\n", range(plan.keeps), range(plan.loses)));
+        // The plan counts only the entries that are still in the files.
+        let loses = if plan.loses.is_some() { range(plan.loses) } else { "any later entries".to_owned() };
+        text.push_str(&format!("  keep {}\n  lose {loses}\n", range(plan.keeps)));
     }
     if let Some((segment, from)) = plan.cut {
         text.push_str(&format!("  cut segment {segment} at byte {from}\n"));
@@ -448,6 +463,7 @@ fn failure(error: &OpenError, dir: &Path) -> Failure {
             Failure::new(ErrorCode::Damaged, format!("{shown}: {error}; next: {}", next_step(dir)))
         }
         OpenError::Io { cause, .. } => Failure::internal(format!("{shown}: {error}: {cause}")),
+        OpenError::WrongCluster { .. } => Failure::usage(format!("{shown}: {error}; {MIXED_UP}")),
         _ => Failure::usage(format!("{shown}: {error}")),
     }
 }
