@@ -181,8 +181,7 @@ impl Flaw {
                 "`graven start` sets the damaged checkpoint aside and starts without it".to_owned()
             }
             Flaw::Checkpoint { .. } | Flaw::Headless { .. } => {
-                "{UNFINISHED_COPY}; otherwise `graven start` fetches what is missing from the other nodes, or says why it cannot; a single node is created again from a backup with `graven restore`"
-                    .to_owned()
+                format!("{UNFINISHED_COPY}; otherwise `graven start` fetches what is missing from the other nodes, or says why it cannot; a single node is created again from a backup with `graven restore`")
             }
             Flaw::Misplaced { why: Misplaced::Foreign, file } => format!("move {file} away"),
             Flaw::Misplaced { .. } | Flaw::LostSegment(_) => {
@@ -213,7 +212,7 @@ pub(crate) fn next_step(dir: &Path) -> String {
         return format!("restore the journal from a copy, or see what `graven wal repair {}` can keep", dir.display());
     }
     format!(
-        "`graven start` fetches what is missing from the other nodes, or says why it cannot; a single node cuts its log before the damage with `graven wal repair --accept-data-loss {}`",
+        "{UNFINISHED_COPY}; otherwise `graven start` fetches what is missing from the other nodes, or says why it cannot; a single node cuts its log before the damage with `graven wal repair --accept-data-loss {}`",
         dir.display()
     )
 }
