@@ -193,7 +193,7 @@ fn a_repair_names_a_lost_end_that_only_a_checkpoint_shows() {
     let dev = stopped();
     let dir = data(&dev);
     for name in files(&dir).into_keys().filter(|name| name.ends_with(".seg")).skip(1) {
-        std::fs::remove_file(dir.join(name)).expect("removed");
+        fs::remove_file(dir.join(name)).expect("removed");
     }
 
     let plan = &json(&wal(&["repair", "--json"], &dir).expect(6))[0];
