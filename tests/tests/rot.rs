@@ -37,7 +37,7 @@ fn rot_in_a_running_node_is_found_and_repaired_while_it_runs() {
 #[test]
 fn deleted_files_of_a_running_node_come_back() {
     heals(Profile::DELETIONS, 24);
-    heals(Profile::DELETIONS_ARCHIVE, 8);
+    heals(Profile::DELETIONS_ARCHIVE, 16);
 }
 
 /// The leader detects damage while another node is down. The remaining node needs the leader's vote
