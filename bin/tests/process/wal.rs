@@ -9,16 +9,19 @@ use serde_json::Value;
 
 use crate::common::{Dev, Done, run, wait_for};
 
-/// A node with records in several segments, from several calls: records that wait together become
-/// one entry.
 fn node() -> Dev {
     let dev = Dev::start(1, &["wal.segment_bytes=65536"]);
+    append_segments(&dev);
+    dev
+}
+
+/// Fills several segments, in several calls: records that wait together become one entry.
+fn append_segments(dev: &Dev) {
     for part in 0..10 {
         let line = |number: usize| format!("{part} {number:08} {}\n", "x".repeat(number));
         let lines: String = (0..200).map(line).collect();
         dev.run_with(&["append"], lines.as_bytes()).expect(0);
     }
-    dev
 }
 
 fn stopped() -> Dev {
@@ -190,10 +193,19 @@ fn every_hole_is_named() {
 
 #[test]
 fn a_repair_names_a_lost_end_that_only_a_checkpoint_shows() {
-    let dev = stopped();
+    let mut dev = stopped();
     let dir = data(&dev);
-    for name in files(&dir).into_keys().filter(|name| name.ends_with(".seg")).skip(1) {
-        fs::remove_file(dir.join(name)).expect("removed");
+    let older = files(&dir);
+    dev.start_node("n1");
+    append_segments(&dev);
+    dev.kill("n1");
+
+    // An older copy's segments stand beside the newer checkpoints.
+    for name in files(&dir).into_keys().filter(|name| name.ends_with(".seg")) {
+        match older.get(&name) {
+            Some(bytes) => fs::write(dir.join(name), bytes).expect("written"),
+            None => fs::remove_file(dir.join(name)).expect("removed"),
+        }
     }
 
     let plan = &json(&wal(&["repair", "--json"], &dir).expect(6))[0];
