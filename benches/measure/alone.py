@@ -12,6 +12,7 @@ Each limit is measured under the load of its row:
 
 import http.client
 import json
+import mmap
 import os
 import signal
 import statistics
@@ -26,6 +27,8 @@ from figures import Failed, Figures, Row, show, table
 from peers import Peers
 
 BULK = "append --clients 4 --connections 4 --batch 1000"
+# Three logs for three seconds at 700 MB/s.
+BULK_MEMORY_BYTES = 6 << 30
 PIPELINED = "append --clients 1 --connections 1 --in-flight 64 --batch 1"
 # The load beside a follower that catches up, in the calls that `graven bench catch-up` makes.
 CATCH_UP_RATE, CATCH_UP_BATCH = 20_000, 16
@@ -85,9 +88,23 @@ def load_on_two_nodes(bench: Bench, rate: int) -> Iterator[None]:
             checked(finish(appending))
 
 
+def touch_memory(bench: Bench) -> None:
+    """Uses and frees as much memory as a bulk load fills with its page cache.
+
+    A virtual machine may return free memory to its host. Getting it back can be slower than the load, so a
+    sample would depend on what the one before it has freed.
+    """
+    size = bench.size(BULK_MEMORY_BYTES, mmap.PAGESIZE)
+    mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
+
+
 def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
     def figure(arguments: str, key: str) -> Callable[[], float]:
         return lambda: float(bench.measure(arguments)[key])
+
+    def bulk(arguments: str) -> float:
+        touch_memory(bench)
+        return float(bench.measure(arguments)["mb_per_second"])
 
     def copy_under_load() -> float:
         with load_on_two_nodes(bench, rate):
@@ -102,8 +119,8 @@ def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
         "pipelined": figure(f"{PIPELINED} --dev {seconds}", "records_per_second"),
         "pipelined limit": figure(f"floor --batch 1 --in-flight 64 {seconds}", "records_per_second"),
         "many": figure(f"{callers(64, 4)} --dev {seconds}", "records_per_second"),
-        "bulk": figure(f"{BULK} --dev {seconds}", "mb_per_second"),
-        "bulk limit": figure(f"floor --batch 1000 {seconds}", "mb_per_second"),
+        "bulk": partial(bulk, f"{BULK} --dev {seconds}"),
+        "bulk limit": partial(bulk, f"floor --batch 1000 {seconds}"),
         "read": figure(f"read --dev --records {bench.size(1_000_000, 10_000)}", "mb_per_second"),
         "quic": partial(quic_mb_per_second, bench),
         "idle catch up": figure(f"{catch_up} 0", "mb_per_second"),
