@@ -7,8 +7,9 @@ installed is SKIPPED. The samples are kept in benches/measure/results.json, so a
 others. The exit status is 1 if a measurement has failed.
 
 The sections `zones`, `pauses`, `regions`, `batching`, `leader`, `consumers` and `consumer-cost` need root, and some of
-them a C compiler or openssl. The section `wal` needs 8 GB of free memory, and `fastest` needs strace and a C compiler.
-`zones` also runs `pauses`, and `consumers` runs `consumer-cost`. Each section's file describes its method.
+them a C compiler or openssl. The sections `wal` and `limits` need 8 GB of free memory, and `fastest` needs strace
+and a C compiler. `zones` also runs `pauses`, and `consumers` runs `consumer-cost`. Each section's file describes its
+method.
 """
 
 import argparse
