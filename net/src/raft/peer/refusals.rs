@@ -29,7 +29,7 @@ pub enum Refusal {
     /// The other side's certificate has a different node id than the id that it claims or that was
     /// dialled.
     #[error(
-        "certificate is of node {certificate}, but node {hello} was expected; if it is to replace that node, finish with `graven member replace`, else check the address in the membership"
+        "certificate is of node {certificate}, the hello says node {hello}, which was expected; if it is to replace that node, finish with `graven member replace`, else check the address in the membership"
     )]
     CertificateOfOther {
         /// The node id for which the certificate was issued.
