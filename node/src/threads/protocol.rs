@@ -78,7 +78,7 @@ struct Protocol {
     log_activity: Arc<LogActivity>,
     space: Arc<SpaceState>,
     applied: Arc<AppliedMark>,
-    /// The value of `applied` that the replica knows.
+    /// The last applied index that was reported to the replica.
     known_applied: Index,
     listener: ListenerHandle,
     forwarding: ForwardingThread,
