@@ -48,7 +48,7 @@ impl IdleSession {
 }
 
 /// A waiter's claim on a session. A waiter that is cancelled after it got a session passes it on.
-struct Turn<'a> {
+struct Claim<'a> {
     pool: &'a SessionPool,
     receiver: oneshot::Receiver<IdleSession>,
 }
@@ -69,25 +69,25 @@ impl SessionPool {
 
     /// Waits for a session, until the deadline of the current call. A failure is always *refused*.
     pub(crate) async fn take(self: &Arc<Self>, priority: Priority) -> Result<IdleSession, Failure> {
-        let mut turn = {
+        let mut claim = {
             let mut state = lock(&self.state);
             if let Some(session) = state.idle.pop() {
                 return Ok(session);
             }
 
-            let (waiter, turn) = oneshot::channel();
+            let (waiter, receiver) = oneshot::channel();
             state.waiters.retain(|waiter| !waiter.is_closed());
             match priority {
                 Priority::First => state.waiters.push_front(waiter),
                 Priority::Last => state.waiters.push_back(waiter),
             }
-            Turn { pool: self, receiver: turn }
+            Claim { pool: self, receiver }
         };
 
         loop {
             let opened = tokio::select! {
                 biased;
-                Ok(session) = &mut turn.receiver => {
+                Ok(session) = &mut claim.receiver => {
                     note_progress(lock(&self.state).progress);
                     return Ok(session);
                 }
@@ -146,7 +146,7 @@ impl SessionPool {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Claim<'_> {
     fn drop(&mut self) {
         self.receiver.close();
         if let Ok(session) = self.receiver.try_recv() {

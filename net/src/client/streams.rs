@@ -20,7 +20,7 @@ use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 
 use super::append::batch::{Batch, IntoBatch};
-use super::append::conditional::Turn;
+use super::append::conditional::SendPermit;
 use super::append::session::Conditions;
 use super::append::{Answer, Append};
 use super::calls::note_answer;
@@ -484,12 +484,12 @@ impl NamedStream {
             return Box::pin(async move { stream.append_in_turn(Some(opening.await), None, batch, options).await });
         }
 
-        let turn = self.inner.conditional.line_up(Some(self.name()));
+        let permit = self.inner.conditional.line_up(Some(self.name()));
         Box::pin(async move {
-            let turn = turn.await;
+            let permit = permit.await;
             let is_open = stream.shared.id.get().is_some();
             let opening = if is_open { None } else { Some(stream.shared.opening.line_up(1).await) };
-            stream.append_in_turn(opening, Some(turn), batch, options).await
+            stream.append_in_turn(opening, Some(permit), batch, options).await
         })
     }
 
@@ -498,7 +498,7 @@ impl NamedStream {
     async fn append_in_turn(
         &self,
         opening: Option<Place>,
-        turn: Option<Turn>,
+        permit: Option<SendPermit>,
         batch: Batch,
         options: AppendOptions,
     ) -> Result<Ack, Failure> {
@@ -509,12 +509,12 @@ impl NamedStream {
             let _ = self.shared.id.set(id);
         }
 
-        // A conditional append is ordered by its turn, so it must not hold up plain ones.
-        let mut opening = opening.filter(|_| is_new || turn.is_none());
+        // A conditional append is ordered by its `SendPermit`, so it must not hold up plain ones.
+        let mut opening = opening.filter(|_| is_new || permit.is_none());
         let appended = async {
             let append = self.addressed(id, batch, options)?;
-            let answer = match turn {
-                Some(turn) => turn.submit(&self.inner, append).await?,
+            let answer = match permit {
+                Some(permit) => permit.submit(&self.inner, append).await?,
                 None => self.inner.submit(append)?,
             };
             if !is_new {

@@ -41,7 +41,7 @@ pub use super::service::status::fields::shared_settings;
 pub use super::service::streams::feed::StreamFeed;
 pub use super::service::streams::reads::{Reading, StreamReads};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
-pub use super::service::work::topic::WorkTurn;
+pub use super::service::work::topic::LeasePermit;
 pub use super::service::{Admitted, LEADER_WAIT, Partition, RetryPolicy, process_usage};
 use super::service::{AppendForwarder, AppendRounds, keys, list_shortfalls, locks, stalled_ms, streams, work};
 pub use super::threads::port::PortThreads;

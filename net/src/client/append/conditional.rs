@@ -31,7 +31,7 @@ pub(crate) struct Conditionals {
 }
 
 /// The right to send one conditional append.
-pub(crate) struct Turn {
+pub(crate) struct SendPermit {
     _log: Place,
     _stream: Option<Place>,
 }
@@ -48,7 +48,7 @@ impl Default for Conditionals {
 
 impl Conditionals {
     /// Like [`Queue::line_up`], for an append to the named `stream`, or else to the log.
-    pub(crate) fn line_up(&self, stream: Option<&str>) -> impl Future<Output = Turn> + Send + use<> {
+    pub(crate) fn line_up(&self, stream: Option<&str>) -> impl Future<Output = SendPermit> + Send + use<> {
         // Both queues are joined under this lock, so that they agree on the order.
         let mut streams = lock(&self.streams);
         if streams.len() == streams.capacity() {
@@ -60,13 +60,13 @@ impl Conditionals {
         async {
             let log = log.await;
             let stream = if let Some(stream) = stream { Some(stream.await) } else { None };
-            Turn { _log: log, _stream: stream }
+            SendPermit { _log: log, _stream: stream }
         }
     }
 }
 
-impl Turn {
-    /// Sends `append`. The turn lasts until the append is answered, even if its caller is gone by
+impl SendPermit {
+    /// Sends `append`. The permit is held until the append is answered, even if its caller is gone by
     /// then. Only for the client's own tasks.
     pub(crate) async fn submit(self, inner: &Inner, append: Append) -> Result<Answer, Failure> {
         inner.pool.check_meta(&append.batch, append.conditions()).await?;

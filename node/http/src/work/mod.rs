@@ -270,11 +270,11 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
     let warning = if warns { partition_warning(by, &target.cursor.stream).await } else { None };
 
     while reply.taken.records.is_empty() {
-        let turn = tokio::select! {
-            turn = target.wait(by, until) => turn?,
+        let permit = tokio::select! {
+            permit = target.wait(by, until) => permit?,
             () = port.live.stopped() => None,
         };
-        let Some(_turn) = turn else {
+        let Some(_permit) = permit else {
             let mut response = empty(StatusCode::NO_CONTENT);
             if reply.is_full || by.is_queue_full(&target.cursor).await.unwrap_or(false) {
                 response.headers_mut().insert(QUEUE, HeaderValue::from_static("full"));

@@ -2,7 +2,7 @@
 
 use graven_net::server::Failure;
 use graven_net::tls::Access;
-use graven_node::handle::{Admitted, WorkTurn};
+use graven_node::handle::{Admitted, LeasePermit};
 use graven_protocol::archive::{DescribeCompacted, compacted_work_queue};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{
@@ -103,10 +103,10 @@ impl Target {
     }
 
     /// Waits until the work queue has records available. Returns `None` at the deadline `until`.
-    pub(crate) async fn wait(&self, by: &Admitted, until: Instant) -> Result<Option<WorkTurn>, Failure> {
+    pub(crate) async fn wait(&self, by: &Admitted, until: Instant) -> Result<Option<LeasePermit>, Failure> {
         if self.extent == Extent::Topic {
             return by.wait_for_topic(&self.cursor, until).await;
         }
-        Ok(by.wait_for_work(&self.cursor, until).await?.then(WorkTurn::default))
+        Ok(by.wait_for_work(&self.cursor, until).await?.then(LeasePermit::default))
     }
 }

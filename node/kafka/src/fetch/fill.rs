@@ -162,10 +162,10 @@ impl FetchResponse {
             }
         }
 
-        while let Some((number, turn)) = merge.pop() {
+        while let Some((number, next_read)) = merge.pop() {
             let Ok(reader) = &mut self.readers[number] else { continue };
             let Some(cursor) = &mut reader.cursor else { continue };
-            let failed = match merge.step(entries, turn, (cursor, &reader.stream), &mut appends) {
+            let failed = match merge.step(entries, next_read, (cursor, &reader.stream), &mut appends) {
                 Ok(Merged::Nothing) => continue,
                 Ok(Merged::Read { .. }) => {
                     reader.rest.extend(appends.drain(..));

@@ -17,7 +17,7 @@ use graven_replica::features::work::table::{Applied, CursorChange, CursorCommand
 use graven_replica::features::work::topic::{TakenFrom, TopicChange};
 use tokio::time::Instant;
 
-use super::topic::{TopicCursor, WorkTurn};
+use super::topic::{LeasePermit, TopicCursor};
 use super::{current, deliver, stream_of, wait};
 use crate::context::NodeContext;
 use crate::requests::ask::submit;
@@ -149,9 +149,11 @@ impl Worker<'_> {
     }
 
     /// Waits until the queue has records to give out. Returns `None` at the deadline `until`.
-    async fn wait(&self, until: Instant) -> Result<Option<WorkTurn>, Failure> {
+    async fn wait(&self, until: Instant) -> Result<Option<LeasePermit>, Failure> {
         match &self.source {
-            Source::Stream(stream) => Ok(wait(self.context, stream, self.cursor, until).await?.then(WorkTurn::default)),
+            Source::Stream(stream) => {
+                Ok(wait(self.context, stream, self.cursor, until).await?.then(LeasePermit::default))
+            }
             Source::Topic(topic) => topic.wait(until).await,
         }
     }

@@ -75,7 +75,7 @@ impl<'a> TopicCursor<'a> {
 
     /// Waits until some partition has records to give out, as far as this node knows. Returns
     /// `None` at the deadline `until`.
-    pub(super) async fn wait(&self, until: Instant) -> Result<Option<WorkTurn>, Failure> {
+    pub(super) async fn wait(&self, until: Instant) -> Result<Option<LeasePermit>, Failure> {
         if Instant::now() >= until {
             return Ok(None);
         }
@@ -90,7 +90,7 @@ impl<'a> TopicCursor<'a> {
                 first.passes = records.min(Arc::strong_count(&line).saturating_sub(2));
             }
             first.passes = first.passes.saturating_sub(1);
-            Ok(WorkTurn { _line: (first.passes == 0).then_some(first) })
+            Ok(LeasePermit { _line: (first.passes == 0).then_some(first) })
         };
         timeout_at(until, wait).await.ok().transpose()
     }
@@ -134,7 +134,7 @@ impl<'a> TopicCursor<'a> {
 /// until the lease request has returned. Otherwise the topic's other waiting workers would compete
 /// for the same records.
 #[derive(Debug, Default)]
-pub struct WorkTurn {
+pub struct LeasePermit {
     _line: Option<OwnedMutexGuard<WaitQueue>>,
 }
 
@@ -214,7 +214,7 @@ impl Admitted {
         &'a self,
         cursor: &'a CursorName,
         until: Instant,
-    ) -> BoxFuture<'a, Result<Option<WorkTurn>, Failure>> {
+    ) -> BoxFuture<'a, Result<Option<LeasePermit>, Failure>> {
         Box::pin(async move { TopicCursor::open(&self.node.context, &self.caller, cursor).await?.wait(until).await })
     }
 

@@ -136,29 +136,32 @@ pub(crate) enum LastAttemptPolicy {
 /// Which records a queue may deliver now. Delivery is restricted while a record has to be retried
 /// in isolation. `K` identifies a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Turn<K> {
+pub(super) enum Deliverable<K> {
     Any,
     Only(K),
     Paused,
 }
 
-impl<K> Turn<K> {
+impl<K> Deliverable<K> {
     /// Determines which records may be delivered now: any, only one, or none. `records` are the
     /// unfinished records of one queue, or of all partitions of a topic.
-    pub(super) fn among<'a>(mut records: impl Iterator<Item = (K, &'a Delivery)> + Clone, now_ms: u64) -> Turn<K> {
+    pub(super) fn among<'a>(
+        mut records: impl Iterator<Item = (K, &'a Delivery)> + Clone,
+        now_ms: u64,
+    ) -> Deliverable<K> {
         let mut leased = records
             .clone()
             .map(|(_, delivery)| delivery)
             .filter(|delivery| delivery.state == State::Held && delivery.until_ms > now_ms);
         let is_recent = |at_ms: u64| now_ms < at_ms.saturating_add(PAUSE_MS_MAX);
         if leased.clone().any(|delivery| delivery.error == RUNS_ALONE && is_recent(delivery.since_ms)) {
-            return Turn::Paused;
+            return Deliverable::Paused;
         }
 
         match records.find(|(_, delivery)| delivery.error == WAITS_TO_RUN_ALONE && delivery.is_due(now_ms)) {
-            None => Turn::Any,
-            Some((_, delivery)) if is_recent(delivery.until_ms) && leased.next().is_some() => Turn::Paused,
-            Some((record, _)) => Turn::Only(record),
+            None => Deliverable::Any,
+            Some((_, delivery)) if is_recent(delivery.until_ms) && leased.next().is_some() => Deliverable::Paused,
+            Some((record, _)) => Deliverable::Only(record),
         }
     }
 }
@@ -326,11 +329,11 @@ impl WorkQueue {
     #[must_use]
     pub fn has_work(&self, end: StreamOffset, now_ms: u64) -> bool {
         let has_new = self.has_new(end) && self.unfinished.len() < UNFINISHED_MAX;
-        (has_new || self.has_due(now_ms)) && self.turn(now_ms) != Turn::Paused
+        (has_new || self.has_due(now_ms)) && self.deliverable(now_ms) != Deliverable::Paused
     }
 
-    fn turn(&self, now_ms: u64) -> Turn<StreamOffset> {
-        Turn::among(self.unfinished.iter().map(|(offset, delivery)| (*offset, delivery)), now_ms)
+    fn deliverable(&self, now_ms: u64) -> Deliverable<StreamOffset> {
+        Deliverable::among(self.unfinished.iter().map(|(offset, delivery)| (*offset, delivery)), now_ms)
     }
 
     /// Handles a cluster outage that began at `since_ms`. If a lease that was running at that time
@@ -390,14 +393,15 @@ impl WorkQueue {
         }
         self.notice_losses(stored.start, clock);
 
-        let turn = if blame == LastAttemptPolicy::Isolated { self.turn(now_ms) } else { Turn::Any };
-        let offsets = match turn {
-            Turn::Any | Turn::Only(_) if self.is_ordered() => {
+        let deliverable =
+            if blame == LastAttemptPolicy::Isolated { self.deliverable(now_ms) } else { Deliverable::Any };
+        let offsets = match deliverable {
+            Deliverable::Any | Deliverable::Only(_) if self.is_ordered() => {
                 self.choose_in_order(terms.max as usize, stored.end, clock)
             }
-            Turn::Any => self.choose(terms.max as usize, stored.end, now_ms),
-            Turn::Only(offset) => vec![offset],
-            Turn::Paused => Vec::new(),
+            Deliverable::Any => self.choose(terms.max as usize, stored.end, now_ms),
+            Deliverable::Only(offset) => vec![offset],
+            Deliverable::Paused => Vec::new(),
         };
         if offsets.is_empty() {
             return (0, Vec::new());
@@ -412,7 +416,7 @@ impl WorkQueue {
             let delivery = self.unfinished.entry(offset).or_default();
             delivery.lease(hold, terms, TimeSpan { since_ms: now_ms, until_ms });
             delivery.is_in_batch = offsets.len() > 1;
-            if turn != Turn::Any {
+            if deliverable != Deliverable::Any {
                 RUNS_ALONE.clone_into(&mut delivery.error);
             } else if blame == LastAttemptPolicy::Isolated && delivery.error == RUNS_ALONE {
                 // The record was being retried alone, but its worker released it. This is an

@@ -23,7 +23,7 @@ use graven_protocol::work::{Terms, WORK_LEVEL};
 
 use super::commands::{Queued, StreamCursorQueue, Trial, missing};
 use super::order::Order;
-use super::queue::{Delivery, Turn, UNFINISHED_MAX, WorkQueue, shared_span};
+use super::queue::{Deliverable, Delivery, UNFINISHED_MAX, WorkQueue, shared_span};
 use super::table::{Applied, CursorChange, CursorCommand, StreamCursors};
 use crate::commands::queue::Command;
 use crate::effect::{Answer, Rejection, RequestId};
@@ -387,10 +387,10 @@ fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, 
     if let Some((busy, _)) = deliveries(queues).find(|(_, delivery)| delivery.is_taken_by(terms)) {
         return vec![Candidate { busy, is_urgent: true }];
     }
-    match Turn::among(deliveries(queues), now_ms) {
-        Turn::Paused => Vec::new(),
-        Turn::Only(busy) => vec![Candidate { busy, is_urgent: true }],
-        Turn::Any => {
+    match Deliverable::among(deliveries(queues), now_ms) {
+        Deliverable::Paused => Vec::new(),
+        Deliverable::Only(busy) => vec![Candidate { busy, is_urgent: true }],
+        Deliverable::Any => {
             let (before, from) = queues.split_at(queues.partition_point(|(busy, _)| busy.number < first));
             let ready = from.iter().chain(before).filter_map(|(busy, queue)| {
                 let has_due = queue.has_due(now_ms);
@@ -483,11 +483,13 @@ impl StreamCursors {
             queue.map_or(end > StreamOffset::ZERO, |queue| queue.has_new(end) || queue.has_due(now_ms))
         });
 
-        Some(match Turn::among(deliveries(&queues), now_ms) {
-            Turn::Paused => 0,
-            Turn::Only(()) => 1,
-            Turn::Any if queues.iter().any(|(_, queue)| queue.is_ordered()) => ready.count() as u64,
-            Turn::Any => new + deliveries(&queues).filter(|(_, delivery)| delivery.is_due(now_ms)).count() as u64,
+        Some(match Deliverable::among(deliveries(&queues), now_ms) {
+            Deliverable::Paused => 0,
+            Deliverable::Only(()) => 1,
+            Deliverable::Any if queues.iter().any(|(_, queue)| queue.is_ordered()) => ready.count() as u64,
+            Deliverable::Any => {
+                new + deliveries(&queues).filter(|(_, delivery)| delivery.is_due(now_ms)).count() as u64
+            }
         })
     }
 }

@@ -57,8 +57,8 @@ impl Merge {
 
     /// Dequeues the cursor that is next in log order. Returns the number that the caller gave the
     /// cursor in `add`, and a token to pass to [`Merge::step`].
-    pub fn pop(&mut self) -> Option<(usize, Turn)> {
-        self.waiting.pop().map(|Reverse((place, number))| (number, Turn { place, number }))
+    pub fn pop(&mut self) -> Option<(usize, NextRead)> {
+        self.waiting.pop().map(|Reverse((place, number))| (number, NextRead { place, number }))
     }
 
     /// Reads the next appends of the cursor returned by [`Merge::pop`] into `out`.
@@ -72,7 +72,7 @@ impl Merge {
     pub fn step(
         &mut self,
         entries: &mut Entries<'_>,
-        Turn { place, number }: Turn,
+        NextRead { place, number }: NextRead,
         (cursor, stream): (&mut StreamCursor, &Stream),
         out: &mut Vec<Append>,
     ) -> Result<Merged, RecordReadError> {
@@ -97,7 +97,7 @@ impl Merge {
 /// A token that [`Merge::pop`] returns for [`Merge::step`]. It identifies the stream cursor to read
 /// next, and has the log position under which that cursor was queued.
 #[derive(Debug)]
-pub struct Turn {
+pub struct NextRead {
     place: LogPosition,
     number: usize,
 }

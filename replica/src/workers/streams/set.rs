@@ -224,10 +224,10 @@ impl SetCursor {
         // before this offset. The loop reads those too, even beyond `max_bytes`.
         let mut end = LogOffset::ZERO;
         while merge.next_log_offset().is_some_and(|next| next < horizon && (next < end || bytes < max_bytes))
-            && let Some((number, turn)) = merge.pop()
+            && let Some((number, next_read)) = merge.pop()
             && let Member { joined: Joined { stream, .. }, cursor: Some(cursor) } = &mut self.members[number]
         {
-            match merge.step(entries, turn, (cursor, stream), &mut read)? {
+            match merge.step(entries, next_read, (cursor, stream), &mut read)? {
                 Merged::Read { from } => {
                     for append in read.drain(..).filter_map(|append| labelled(append, stream, from)) {
                         bytes += append.encoded_len();
