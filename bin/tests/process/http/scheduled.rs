@@ -78,8 +78,11 @@ fn the_library_and_restricted_callers_schedule_records() {
         let (client, day) = (connect(&dev.client).await, Duration::from_secs(86_400));
         assert_eq!(client.stream("new").schedule(day, ["a", "b"]).await, Ok(2));
         assert_eq!(client.stream("new").scheduled().await.map(|it| it.records), Ok(2));
+
+        // A due time is rounded up to a millisecond, so "now" could come after the next request's.
+        let past = SystemTime::now() - Duration::from_secs(1);
         let keyed = [NewRecord::new("2").key("k")];
-        assert_eq!(client.topic_writer("mail").schedule(SystemTime::now(), keyed).await, Ok(1));
+        assert_eq!(client.topic_writer("mail").schedule(past, keyed).await, Ok(1));
         let both = Transaction::new().append("jobs", ["1"]).schedule("mail", Duration::ZERO, ["3"]);
         assert_eq!(client.transact(both).await.map(|it| it.streams.len()), Ok(1));
     });
