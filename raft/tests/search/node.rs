@@ -217,7 +217,9 @@ impl Node {
                 }
                 Output::InstallOffered { from, base } => {
                     // A node that is writing ignores the offer, which the leader repeats.
-                    if let (Some(Body::Offer(_, items)), false) = (received, self.is_writing()) {
+                    if !self.is_writing()
+                        && let Some(Body::Offer(_, items)) = received
+                    {
                         self.install(items, sent)?;
                         self.core.answer_install(self.now, from, base, true);
                     }
