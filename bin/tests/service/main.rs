@@ -15,6 +15,7 @@ mod extremes;
 mod findings;
 mod limits;
 mod loads;
+mod order;
 mod sessions;
 mod workers;
 
