@@ -2,19 +2,17 @@
 
 use futures_util::future::try_join_all;
 use graven::{Client, Item, Start, StreamAttributes, SubscribeOptions};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
+use rand::RngExt;
 use tokio::time::timeout;
 
-use crate::common::{Dev, PATIENCE, SMALL_SEGMENTS, connect, seed};
+use crate::common::{Dev, PATIENCE, SMALL_SEGMENTS, connect, seeded};
 
 const ROUNDS: usize = 10;
 const CALLS_PER_ROUND: usize = 20;
 
 #[tokio::test]
 async fn a_refusal_without_other_appends_in_flight_keeps_the_order_across_streams() {
-    let seed = seed();
-    let mut rng = StdRng::seed_from_u64(seed);
+    let mut rng = seeded();
     let dev = Dev::start(1, &[SMALL_SEGMENTS]);
     let client = connect(&dev.client).await;
 
@@ -36,7 +34,7 @@ async fn a_refusal_without_other_appends_in_flight_keeps_the_order_across_stream
         sent.extend(records);
     }
 
-    assert_eq!(first_records(&client, sent.len()).await, sent, "GRAVEN_SEED={seed}");
+    assert_eq!(first_records(&client, sent.len()).await, sent);
 }
 
 /// The first `count` records of all the shop's streams, in the order of the log.

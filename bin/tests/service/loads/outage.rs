@@ -92,7 +92,12 @@ async fn refuse_once(client: &Client) -> Vec<NamedStream> {
     let streams: Vec<_> = (0..REFUSING_STREAMS).map(|number| client.stream(&format!("events-{number}"))).collect();
     for stream in &streams {
         stream.create(json.clone()).await.expect("created");
-        stream.append(["{"]).await.expect_err("not JSON");
+        stream.append(["null"]).await.expect("appended");
+
+        // A stream gets its own lane only if another append is in flight behind the refused one.
+        let (bad, good) = tokio::join!(stream.append(["{"]), stream.append(["null"]));
+        bad.expect_err("not JSON");
+        good.expect("appended");
     }
     streams
 }

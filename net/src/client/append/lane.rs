@@ -14,6 +14,9 @@
 //! - The refused stream is *quarantined*: it gets a lane of its own, which starts with one append
 //!   in flight. That window grows by at most a quarter with each round, and halves with each
 //!   refusal. The stream returns to the shared lane when the window has its full size.
+//!
+//! A quarantine gives up the order between that stream's appends and the others. So a refusal that
+//! delays no other append causes none.
 
 mod backlog;
 
@@ -279,6 +282,7 @@ impl Lanes {
 
     /// Takes back the appends of a session that has ended, and begins or ends a quarantine.
     fn requeue(self: &Arc<Self>, state: &mut State, id: LaneId, leftovers: Leftovers) {
+        let has_delayed_others = !leftovers.calls.is_empty() || leftovers.window < WINDOW_GROUPS;
         for call in leftovers.calls.into_iter().rev() {
             let number = state.take_ticket();
             state.lane(id).backlog.push_resend(number, call);
@@ -292,7 +296,7 @@ impl Lanes {
         lane.progress = lane.progress.max(Some(leftovers.progress));
 
         let (stream, target) = match (id, leftovers.refused_stream) {
-            (LaneId::Streams, Some(stream)) => (stream, LaneId::Quarantine(stream)),
+            (LaneId::Streams, Some(stream)) if has_delayed_others => (stream, LaneId::Quarantine(stream)),
             (LaneId::Quarantine(stream), None) if lane.window == WINDOW_GROUPS => (stream, LaneId::Streams),
             _ => return,
         };
