@@ -254,9 +254,9 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Shortens the file to `len` bytes.
+    /// Shortens a spare segment to `len` bytes.
     #[doc(hidden)]
-    fn truncate(&self, _len: u64, _: Sealed) -> io::Result<()> {
+    fn shorten_spare(&self, _len: u64, _: Sealed) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
