@@ -6,6 +6,7 @@ use std::{fmt, io};
 use graven_net::tls::hide_keys;
 use graven_protocol as protocol;
 pub(crate) use graven_protocol::{ErrorCode, Outcome};
+use rustix::net::{AddressFamily, getsockname};
 use serde_json::{Map, Value, json};
 
 use super::out::{printable, printable_json};
@@ -145,11 +146,17 @@ from_client_error!(ConnectError, AppendError, SubscribeError, StreamError, Reque
 
 /// Converts a failed write to stdout. A broken pipe ends the command silently and successfully.
 pub(crate) fn stdout_failed(error: &io::Error) -> Failure {
-    // A socket is reset if its reader closes it with unread output.
-    if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) {
-        return Failure::StdoutClosed;
+    match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::StdoutClosed,
+        // A Unix socket is reset if its reader closes it with unread output. The reset of a TCP
+        // connection may be a failure of the network.
+        io::ErrorKind::ConnectionReset if is_stdout_a_unix_socket() => Failure::StdoutClosed,
+        _ => Failure::internal(format!("cannot write to stdout: {error}")),
     }
-    Failure::internal(format!("cannot write to stdout: {error}"))
+}
+
+fn is_stdout_a_unix_socket() -> bool {
+    getsockname(io::stdout()).is_ok_and(|address| address.address_family() == AddressFamily::UNIX)
 }
 
 /// Writes an error to stderr. Ignores a closed stderr: the exit status still reports the failure.

@@ -125,7 +125,7 @@ pub(crate) struct Global {
     /// Give up after this time without progress: 500ms, 10s, 2m
     #[arg(long, global = true, value_name = "TIME", default_value = "10s", value_parser = parse_timeout)]
     pub(crate) timeout: Duration,
-    /// Print errors only, no notes
+    /// Print errors and warnings only, no notes
     #[arg(short, long, global = true, conflicts_with = "verbose")]
     pub(crate) quiet: bool,
     /// Write diagnostic messages to stderr

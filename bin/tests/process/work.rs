@@ -7,8 +7,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
+use std::time::Duration;
 
 use graven_test_support::skipped;
+use rustix::net::sockopt::set_socket_linger;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -107,7 +109,7 @@ fn leader_changes_take_no_record_from_its_worker_and_do_not_save_a_dead_one() {
         dev.kill(&leader);
         dev.start_node(&leader);
         dev.run(&["key", "put", "progress", "1"]).expect(0);
-        std::thread::sleep(std::time::Duration::from_secs(3));
+        std::thread::sleep(Duration::from_secs(3));
         (info(&dev)["workers"] == 1).then_some(())
     });
     let first = &info(&dev)["unfinished"][0];
@@ -382,6 +384,24 @@ fn read_warns_if_it_cannot_tell_what_has_been_received() {
     let done = read.stdout(OwnedFd::from(stdout)).stderr(Stdio::piped()).output().expect("it runs");
     assert!(done.status.success() && String::from_utf8_lossy(&done.stderr).contains("cannot tell"), "{done:?}");
     assert_eq!(info(&dev)["offset"], 3);
+}
+
+#[test]
+fn a_command_fails_if_its_output_goes_to_a_tcp_connection_that_is_reset() {
+    let dev = cluster(1, 3);
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let stdout = TcpStream::connect(listener.local_addr().expect("bound")).expect("connected");
+
+    // Without lingering, a close resets the connection.
+    let (socket, _) = listener.accept().expect("a connection");
+    set_socket_linger(&socket, Some(Duration::ZERO)).expect("set");
+    drop(socket);
+    wait_for("the reset", || stdout.peer_addr().err());
+
+    let mut list = dev.command(&["stream", "list"]);
+    let done = list.stdout(OwnedFd::from(stdout)).stderr(Stdio::piped()).output().expect("it runs");
+    assert_eq!(done.status.code(), Some(1), "{done:?}");
+    assert!(String::from_utf8_lossy(&done.stderr).contains("cannot write to stdout"), "{done:?}");
 }
 
 #[test]
