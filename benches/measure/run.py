@@ -24,6 +24,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -152,10 +153,15 @@ def build_release(command: str, target: Path) -> Path:
     return target / "release"
 
 
-def commit_of(graven: Path) -> str | None:
-    """The last commit of the checkout in which the program was built."""
-    found = re.search(r"\(([0-9a-f]{8})", output([graven, "--version"]))
-    return found[1] if found else None
+def version_of(section: str, program: Path) -> dict[str, str | None]:
+    """The version of the measured program, and the last commit of the checkout in which it was built."""
+    if section == "wal":
+        # That program has no `--version`.
+        return {"version": tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]}
+
+    printed = output([program, "--version"])
+    commit = re.search(r"\(([0-9a-f]{8})", printed)
+    return {"version": printed.split()[1], "commit": commit[1] if commit else None}
 
 
 def machine(work: Path) -> str:
@@ -221,47 +227,53 @@ def archive_block(results: dict[str, Any]) -> Block:
     return Block(table(["", "graven", "ratio"], cells), list(shown))
 
 
-def machine_letters(results: dict[str, Any]) -> dict[str, str]:
-    """The letter by which the page names each machine."""
-    machines = sorted({section["machine"] for section in results.values()})
-    return dict(zip(machines, string.ascii_uppercase, strict=False))
+def setup_of(section: dict[str, Any]) -> str:
+    return f"graven {section['version']} on {section['machine']}"
 
 
-def machine_list(results: dict[str, Any]) -> str:
-    lines = []
-    for description, letter in machine_letters(results).items():
-        sections = [section for section in results.values() if section["machine"] == description]
-        commits = sorted({f"`{section['commit']}`" for section in sections if section.get("commit")})
-        built = f"; graven at {' and '.join(commits)}" if commits else ""
-        lines.append(f"- **Machine {letter}**: {description}{built}.\n")
-    return "".join(lines) or f"{UNMEASURED}\n"
+def setup_letters(results: dict[str, Any]) -> dict[str, str]:
+    """The letter by which the page names each pair of a version and a machine."""
+    setups = sorted({setup_of(section) for section in results.values()})
+    return dict(zip(setups, string.ascii_uppercase, strict=False))
 
 
-def build_note(section: dict[str, Any]) -> str:
+def setup_list(results: dict[str, Any]) -> str:
+    letters = setup_letters(results)
+    if not letters:
+        return f"{UNMEASURED}\n"
+    if len(letters) == 1:
+        return f"All figures are of **{next(iter(letters))}**.\n"
+
+    lines = "".join(f"- **Setup {letter}**: {setup}.\n" for setup, letter in letters.items())
+    return f"Each table names its setup. Do not compare the figures of different setups.\n\n{lines}"
+
+
+def remarks_on(section: dict[str, Any], letters: dict[str, str]) -> str:
+    """What distinguishes a section's measurement from the others on the page."""
+    remarks = [f"Setup {letters[setup_of(section)]}."] if len(letters) > 1 else []
     if section["is_debug"]:
-        return ", debug build"
-    return ", build with the profile `gate`, which is less optimised than a release" if section.get("is_gate") else ""
+        remarks.append("Debug build.")
+    if section.get("is_gate"):
+        remarks.append("Built with the profile `gate`, which is less optimised than a release.")
+    return " ".join(remarks)
 
 
 def origin_note(results: dict[str, Any], sections: list[str]) -> str:
-    """Names the machine of these sections, or of each if they differ."""
-    letters = machine_letters(results)
-    origins = {
-        name: f"Machine {letters[section['machine']]}{build_note(section)}"
-        for name, section in results.items()
-        if name in sections
-    }
+    """The remarks on these sections, or on each if they differ."""
+    letters = setup_letters(results)
+    origins = {name: remarks_on(results[name], letters) for name in sections if name in results}
     if len(set(origins.values())) > 1:
-        return " ".join(f"*{origin}: `{name}`.*" for name, origin in origins.items())
-    return "".join(f"*{origin}.*" for origin in set(origins.values()))
+        return " ".join(f"*`{name}`: {origin}*" for name, origin in origins.items() if origin)
+    return "".join(f"*{origin}*" for origin in set(origins.values()) if origin)
 
 
 def page_parts(results: dict[str, Any]) -> dict[str, str]:
-    parts = {"machines": machine_list(results)}
+    parts = {"machines": setup_list(results)}
     for name, block in blocks(results).items():
         # Without a blank line, the note would be a row of the table.
         gap = "\n" if block.text.endswith("|\n") else ""
-        parts[name] = f"{block.text}{gap}{origin_note(results, block.sections)}\n"
+        note = origin_note(results, block.sections)
+        parts[name] = f"{block.text}{gap}{note}\n" if note else f"{block.text}{gap}"
     return parts
 
 
@@ -363,9 +375,7 @@ def main() -> None:
         origin = {"machine": machine(options.work), "build": build, "is_debug": programs.name == "debug"}
         if programs.name == "gate":
             origin["is_gate"] = True
-        if name != "wal":
-            origin["commit"] = commit_of(measured[name])
-        results[name] = origin | vars(figures)
+        results[name] = origin | version_of(name, measured[name]) | vars(figures)
         write(results, into)
         print(f"{name} took {time.monotonic() - begun:.0f} s", file=sys.stderr)
         print(*(block.text for block in blocks(results).values() if name in block.sections), sep="\n", flush=True)
