@@ -66,8 +66,8 @@ impl Conditionals {
 }
 
 impl SendPermit {
-    /// Sends `append`. The permit is held until the append is answered, even if its caller is gone by
-    /// then. Only for the client's own tasks.
+    /// Sends `append`. The permit is held until the append is answered, even if its caller is gone
+    /// by then. Only for the client's own tasks.
     pub(crate) async fn submit(self, inner: &Inner, append: Append) -> Result<Answer, Failure> {
         inner.pool.check_meta(&append.batch, append.conditions()).await?;
         let place = inner.conditional.sessions.line_up_within(inner.pool.timeout).await;
