@@ -57,7 +57,7 @@ pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<u64> {
 /// Frees the preallocated space of the file that collects torn writes, until the next [`reserve`].
 pub(crate) fn free_reserve<D: Disk>(disk: &D) -> io::Result<()> {
     let area = disk.open(CUT_AREA, Some(WriteMode::Buffered))?;
-    area.truncate(used(&area)?, Sealed)
+    area.shorten_reserve(used(&area)?, Sealed)
 }
 
 /// Durably removes the file that collects torn writes, unless it holds one.

@@ -254,9 +254,9 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Shortens a spare segment to `len` bytes.
+    /// Shortens a file of reserved space, such as a spare segment, to `len` bytes.
     #[doc(hidden)]
-    fn shorten_spare(&self, _len: u64, _: Sealed) -> io::Result<()> {
+    fn shorten_reserve(&self, _len: u64, _: Sealed) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

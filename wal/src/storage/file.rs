@@ -182,7 +182,7 @@ impl DiskFile for RealFile {
         }
     }
 
-    fn shorten_spare(&self, len: u64, _: Sealed) -> io::Result<()> {
+    fn shorten_reserve(&self, len: u64, _: Sealed) -> io::Result<()> {
         self.file.set_len(len)
     }
 

@@ -249,7 +249,7 @@ impl<D: Disk> Pool<D> {
         }
 
         // Power fails here: the file has no records, so recovery accepts either length.
-        match file.shorten_spare(self.segment_bytes, Sealed) {
+        match file.shorten_reserve(self.segment_bytes, Sealed) {
             Ok(()) => Ok(self.segment_bytes),
             Err(cause) if cause.kind() == io::ErrorKind::Unsupported || is_full(&cause) => Ok(found.len),
             Err(cause) => Err(Failure::at("shorten", found.id, self.segment_bytes)(cause)),
