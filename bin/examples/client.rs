@@ -55,7 +55,7 @@ pub(crate) async fn report(client: &Client) -> Result<(), Box<dyn std::error::Er
         }
     }
 
-    // Advance after the work is done: a program that is killed before sees these records again.
+    // Advance after the work is done. If the program is killed first, it gets these records again.
     // A move waits for a commit, so do not make one for each batch.
     cursor.advance(ack.last + 1).await?;
     println!("{bytes} bytes in new records");
