@@ -49,6 +49,13 @@ fn noise(bytes: usize) -> Vec<u8> {
     noise
 }
 
+fn has_checkpoint_after(bare: &Bare, index: u64) -> bool {
+    let files = std::fs::read_dir(bare.dir.join("n1/data")).expect("the data directory");
+    let names = files.map(|file| file.expect("an entry").file_name().into_string().expect("UTF-8"));
+    let mut indexes = names.filter_map(|name| u64::from_str_radix(name.strip_prefix("checkpoint-")?, 16).ok());
+    indexes.any(|found| found > index)
+}
+
 fn json(done: &Done) -> Value {
     serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{done:?}"))
 }
@@ -141,8 +148,14 @@ fn retention_passes_a_record_that_an_application_keeps_forever() {
     app.run(&["stream", "create", "app", "--keep", "forever"], b"").expect(0);
     app.run(&["append", "--stream", "app"], b"kept\n").expect(0);
 
-    for target in [&["--stream", "events"][..], &[]] {
-        bare.run(&[&["append", "--chunk", "10000", "--batch", "5"], target].concat(), &noise(5_000_000)).expect(0);
+    let append = ["append", "--chunk", "10000", "--batch", "5"];
+    bare.run(&[&append[..], &["--stream", "events"]].concat(), &noise(5_000_000)).expect(0);
+
+    // The log is freed only up to a checkpoint, and a busy disk would leave megabytes between two.
+    for _ in 0..10 {
+        let before = bare.says(1, "commit_index").as_u64().expect("an index");
+        bare.run(&append, &noise(500_000)).expect(0);
+        wait_for("a checkpoint", || has_checkpoint_after(&bare, before).then_some(()));
     }
     bare.run(&["append", "--stream", "events"], b"new\n").expect(0);
     let size = |field| bare.says(1, field).as_u64().expect("a size");
