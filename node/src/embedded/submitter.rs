@@ -309,5 +309,5 @@ fn timed_out() -> Failure {
     Failure::unknown(ErrorCode::Timeout, message)
 }
 
-#[cfg(all(test, feature = "all-tests"))]
+#[cfg(test)]
 mod tests;

@@ -49,6 +49,22 @@ fn submitted_records_are_applied_once_and_get_their_own_responses_through_killed
     });
 }
 
+#[test]
+fn a_submit_without_a_majority_gives_up() {
+    runtime().block_on(async {
+        let cluster = three(&[]).await;
+        let nodes = cluster.nodes();
+        assert_eq!(nodes[0].submit("first").await, Ok(1));
+        for node in &nodes[1..] {
+            cluster.kill(node.name()).await.expect("a member");
+        }
+
+        let result = tokio::time::timeout(PATIENCE, nodes[0].submit("second")).await.expect("an answer in time");
+        let Err(NodeError::Failed(failure)) = result else { panic!("{result:?}") };
+        assert!(matches!(failure.code, ErrorCode::Timeout | ErrorCode::Unavailable), "{failure:?}");
+    });
+}
+
 /// All records, each with the response that it must have had.
 async fn logged(node: &Node<Ledger>) -> Vec<(u64, String)> {
     let end = ledger(node).await.records;
