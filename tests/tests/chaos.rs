@@ -11,10 +11,10 @@ use graven_test_support::{is_long, isolated, skipped};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// Enough for about one fault of each kind. `.ci/run` also runs half a minute with a new seed.
+/// Enough for about one fault of each kind. `.ci/run` also runs a minute with a new seed.
 const SMOKE_SECONDS: u64 = 12;
 const LONG_SECONDS: u64 = 30 * 60;
-/// Each run keeps two cores busy, so parallel runs would slow each other down.
+/// A run can keep two cores busy, so parallel runs would slow each other down.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 fn chaos(temp: &Path, arguments: &[&str]) -> Command {
