@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use access::admitted::Admitted;
-#[cfg(all(test, feature = "all-tests"))]
+#[cfg(test)]
 pub(crate) use append::embedded::Confirmation;
 pub(crate) use append::embedded::{LeaderLink, OwnAppends};
 pub(crate) use append::forward::AppendForwarder;
