@@ -77,6 +77,7 @@ pub enum SyncMethod {
     Dsync,
     /// Write with direct I/O (`O_DIRECT`), then `fdatasync`; Linux only, and not on every file
     /// system. The active segment is kept in memory for readers, up to [`Options::segment_bytes`].
+    /// On btrfs, the writes go through the page cache; see [`WriteMode::Direct`].
     Direct,
     /// No syncs. A crash of the machine loses acknowledged records; only for tests.
     UnsafeNone,

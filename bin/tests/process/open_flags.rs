@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Stdio;
 
+use graven_test_support::{is_on_btrfs, skipped};
 use rustix::fs::OFlags;
 use rustix::process::Signal;
 
@@ -53,6 +54,11 @@ fn a_node_with_dsync_opens_its_segments_with_o_dsync() {
 fn bench_cut_opens_its_segments_as_its_option_says() {
     for (sync, expected) in [("dsync", O_DSYNC), ("direct", O_DIRECT)] {
         let dir = dir_on_disk();
+        if expected == O_DIRECT && is_on_btrfs(dir.path()) {
+            skipped("the log does not use O_DIRECT on btrfs");
+            continue;
+        }
+
         let writer = Writer::start(dir.path(), sync, 1);
         let flags = await_flags(writer.child.id(), ".seg");
         writer.kill();
@@ -63,6 +69,11 @@ fn bench_cut_opens_its_segments_as_its_option_says() {
 #[test]
 fn bench_fsync_opens_its_files_as_their_methods_say() {
     let dir = dir_on_disk();
+    if is_on_btrfs(dir.path()) {
+        skipped("the log does not use O_DIRECT on btrfs");
+        return;
+    }
+
     let mut command = graven();
     command.args(["bench", "fsync", "--size", "4M", "--seconds", "0.1", "--dir"]).arg(dir.path());
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("starts");

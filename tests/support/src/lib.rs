@@ -18,3 +18,12 @@ pub fn is_long() -> bool {
 fn is_on(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| value == "1")
 }
+
+/// Whether `path` lies on btrfs, where graven writes without `O_DIRECT`.
+#[cfg(target_os = "linux")]
+#[must_use]
+#[allow(clippy::useless_conversion, reason = "the type of `f_type` differs by architecture")]
+pub fn is_on_btrfs(path: &std::path::Path) -> bool {
+    const MAGIC: i64 = 0x9123_683e;
+    rustix::fs::statfs(path).is_ok_and(|stat| i64::from(stat.f_type) & 0xffff_ffff == MAGIC)
+}

@@ -1,11 +1,11 @@
 //! Works around the ways in which btrfs refuses changes that need no new space for data: writes
-//! into allocated space, and renames.
+//! into allocated space, and renames. Also avoids a bug in its direct writes.
 
 use std::fs::File;
 use std::io;
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, IFlags};
+use rustix::fs::{FallocateFlags, IFlags, OFlags};
 
 const MAGIC: i64 = 0x9123_683e;
 /// The slack: how much of a quota must stay free after an allocation. It is several times the
@@ -35,6 +35,19 @@ pub(crate) fn overwrite_in_place(file: &File) {
         // on a full disk.
         let _ = rustix::fs::ioctl_setflags(file, flags | IFlags::NOCOW);
     }
+}
+
+/// Turns off `O_DIRECT` for a file on btrfs.
+///
+/// The kernel may split a direct write into preallocated space. A sync then records the first part
+/// as an extent of its own, inside the preallocated one. After a power cut, the file system refuses
+/// to replay that record, and no longer mounts. This was seen with Linux 7.3.
+pub(crate) fn write_through_cache(file: &File) -> io::Result<()> {
+    if holds(file) {
+        let flags = rustix::fs::fcntl_getfl(file)?;
+        rustix::fs::fcntl_setfl(file, flags - OFlags::DIRECT)?;
+    }
+    Ok(())
 }
 
 /// Calls `allocate`, which extends `file` to `len` bytes, while some more space is held. So an

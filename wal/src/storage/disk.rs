@@ -357,6 +357,9 @@ pub enum WriteMode {
     Durable,
     /// Without the page cache (`O_DIRECT`); durable after a sync. Position, length and memory
     /// address of each write must be multiples of [`DIRECT_BYTES`].
+    ///
+    /// On btrfs, [`RealDisk`] uses the page cache instead, because direct writes can leave that
+    /// file system unmountable after a power cut.
     Direct,
 }
 
@@ -454,6 +457,15 @@ impl RealDisk {
         }
     }
 
+    /// Wraps a file that may be written, and that was opened with the options of `mode`.
+    fn writable(file: File, mode: WriteMode) -> io::Result<RealFile> {
+        #[cfg(target_os = "linux")]
+        if mode == WriteMode::Direct {
+            btrfs::write_through_cache(&file)?;
+        }
+        Ok(RealFile::new(file, mode))
+    }
+
     fn holder(file: &File) -> u32 {
         let mut text = String::new();
         let mut from = file;
@@ -492,19 +504,18 @@ impl Disk for RealDisk {
         let file = owner::create_new(&self.absolute.join(name), &Self::options(mode))?;
         #[cfg(target_os = "linux")]
         btrfs::overwrite_in_place(&file);
-        Ok(RealFile::new(file, mode))
+        Self::writable(file, mode)
     }
 
     fn open(&self, name: &str, mode: Option<WriteMode>) -> io::Result<RealFile> {
-        let file = match mode {
-            Some(mode) => self.open_with(name, mode, &Self::options(mode))?,
-            None => File::open(self.absolute.join(name))?,
+        let Some(mode) = mode else {
+            return Ok(RealFile::new(File::open(self.absolute.join(name))?, WriteMode::Buffered));
         };
+
+        let file = self.open_with(name, mode, &Self::options(mode))?;
         #[cfg(target_os = "linux")]
-        if mode.is_some() {
-            crate::storage::xfs::unshare(&file);
-        }
-        Ok(RealFile::new(file, mode.unwrap_or_default()))
+        crate::storage::xfs::unshare(&file);
+        Self::writable(file, mode)
     }
 
     fn open_for_deletion(&self, name: &str) -> io::Result<RealFile> {

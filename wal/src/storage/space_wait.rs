@@ -8,7 +8,7 @@
 use std::io::{self, IoSlice};
 use std::ops::Range;
 
-use crate::storage::disk::{DIRECT_BYTES, Disk, DiskFile, RealDisk, WriteMode, is_full};
+use crate::storage::disk::{DIRECT_BYTES, Disk, DiskFile, RealDisk, is_full};
 use crate::types::SyncMethod;
 use crate::writer::log::Wal;
 
@@ -102,7 +102,7 @@ pub(crate) fn is_on_device(disk: &RealDisk, name: &str, range: Range<u64>) -> io
         return Ok(false);
     }
     let cache = disk.open(name, None)?;
-    let device = disk.open(name, Some(WriteMode::Direct))?;
+    let device = disk.open_for_direct_reads(name)?;
 
     let mut cached = Block([0; DIRECT_BYTES as usize]);
     let mut stored = Block([0; DIRECT_BYTES as usize]);

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use graven_test_support::skipped;
+use graven_test_support::{is_on_btrfs, skipped};
 use graven_wal::{CreateError, Options, RealDisk, SyncMethod, Wal};
 
 use crate::common::{IDENTITY, dir_on_disk, first, grow, options};
@@ -42,6 +42,7 @@ fn each_sync_method_opens_segments_with_its_own_flags() {
         (SyncMethod::UnsafeNone, 0),
     ] {
         let dir = dir_on_disk();
+        let expected = if is_on_btrfs(dir.path()) { expected & !libc::O_DIRECT } else { expected };
         let disk = RealDisk::open(dir.path().canonicalize().expect("exists"));
         let options = Options { sync, ..options() };
         match Wal::create(disk.clone(), IDENTITY, options.clone(), &[first()]) {
