@@ -314,6 +314,9 @@ fn change_refused(why: &ChangeRefused) -> Failure {
         ChangeRefused::Lost { items } => Failure::refused(ErrorCode::Conflict, why.to_string())
             .with("behind_entries", 0)
             .with("lost_items", items.len() as u64),
+        ChangeRefused::NoQuorum { alive, .. } => {
+            Failure::refused(ErrorCode::Conflict, why.to_string()).with("answering_voters", *alive as u64)
+        }
         _ => Failure::refused(ErrorCode::Conflict, why.to_string()),
     }
 }

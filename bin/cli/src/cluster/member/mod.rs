@@ -402,6 +402,13 @@ async fn when_caught_up(client: &Client, change: &MemberChange, loss: Loss, glob
         let Failure::Error(error) = &failure else { return Err(failure) };
         let number = |name| error.details.get(name).and_then(Value::as_u64);
 
+        // A member whose link is full of the files that it fetches may answer one heartbeat late.
+        let is_waiting = !told.is_empty() && last_progress.elapsed() < global.timeout;
+        if is_waiting && number("answering_voters").is_some() {
+            tokio::time::sleep(RETRY_EVERY).await;
+            continue;
+        }
+
         let Some(entries) = number("behind_entries") else { return Err(failure) };
         let lag = Lag { entries, files: number("missing_files").unwrap_or(0) };
         let reason = match entries {
