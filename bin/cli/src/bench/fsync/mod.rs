@@ -331,9 +331,17 @@ impl Session {
 
     /// Creates what is measured for `case`: a plain file, and also a log if graven's log supports
     /// the case's way of writing. Warns and returns `None` if the file system does not support the
-    /// case's sync method.
+    /// case.
     fn prepare(&mut self, case: Case, file_bytes: u64) -> CliResult<Option<Subject>> {
         let name = case.method.name();
+        if case.method == Method::DirectDsync
+            && case.prepared == Prepared::Fallocate
+            && self.place.filesystem == "btrfs"
+        {
+            self.warn(format!("{name} is not measured after fallocate: a power cut could then make btrfs unmountable"));
+            return Ok(None);
+        }
+
         let dir = self.subdirectory(&format!("raw-{name}"))?;
         let Some(raw) = RawFile::make(dir, case.method, case.prepared, file_bytes, &self.stop)? else {
             self.warn(format!("{name} is not supported by this file system ({})", self.place.filesystem));
