@@ -84,8 +84,8 @@ fn a_cluster_that_loses_power_keeps_what_it_acknowledged() {
     cut_power(3, 108, &[]);
 }
 
-/// With this seed, the last cut hits btrfs soon after nodes have started with `wal.sync = "direct"`.
-/// If their writes used `O_DIRECT`, about half of the runs would leave a disk that does not mount.
+/// With this seed, the last cut hits btrfs soon after nodes start with `wal.sync = "direct"`. If
+/// their writes used `O_DIRECT`, about half of the runs would leave a disk that does not mount.
 #[test]
 fn btrfs_mounts_after_a_power_cut_under_direct_syncs() {
     let runs = if is_long() { 12 } else { 1 };
