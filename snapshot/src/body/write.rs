@@ -391,11 +391,12 @@ impl<D: Disk> Paced<D> {
         Ok(())
     }
 
-    /// Opens a second handle of the file, for [`Paced::write_direct`]; `None` if the file system
-    /// does not support direct I/O.
+    /// Opens a second handle of the file, for [`Paced::write_direct`]; `None` if its writes would
+    /// not bypass the page cache.
     pub(super) fn open_direct(&self) -> Result<Option<D::File>, BodyError> {
         match self.disk.open(&self.name, Some(WriteMode::Direct)) {
             Err(cause) if cause.kind() == io::ErrorKind::Unsupported => Ok(None),
+            Ok(file) if file.ignores_direct_mode() => Ok(None),
             opened => opened.map(Some).map_err(failed("open", &self.name)),
         }
     }

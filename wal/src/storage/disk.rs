@@ -254,6 +254,12 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(0)
     }
 
+    /// Whether the file was opened with [`WriteMode::Direct`], but writes through the page cache.
+    #[doc(hidden)]
+    fn ignores_direct_mode(&self) -> bool {
+        false
+    }
+
     /// Shortens a file of reserved space, such as a spare segment, to `len` bytes.
     #[doc(hidden)]
     fn shorten_reserve(&self, _len: u64, _: Sealed) -> io::Result<()> {

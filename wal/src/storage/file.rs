@@ -102,6 +102,11 @@ impl DiskFile for RealFile {
         }
     }
 
+    #[cfg(target_os = "linux")]
+    fn ignores_direct_mode(&self) -> bool {
+        self.mode == WriteMode::Direct && btrfs::holds(&self.file)
+    }
+
     #[cfg(target_os = "macos")]
     fn sync_data(&self) -> io::Result<()> {
         // On macOS a plain fsync leaves the bytes in the drive's cache.
