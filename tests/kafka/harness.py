@@ -131,7 +131,8 @@ class Process:
     def kill(self):
         self.is_ending = True
         if self.child.returncode is None:
-            os.killpg(self.child.pid, signal.SIGKILL)
+            with contextlib.suppress(ProcessLookupError):  # Another thread may have reaped it since.
+                os.killpg(self.child.pid, signal.SIGKILL)
             self.child.wait()
 
     def __str__(self):
