@@ -6,7 +6,7 @@ use std::path::Path;
 
 use graven_test_support::{isolated, skipped};
 
-use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, works};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, can_trace, lines, works};
 use crate::common::{PATIENCE, wait_for};
 
 /// Commands that create a btrfs of this size with the files of `node`. Copied files have checksums,
@@ -90,6 +90,31 @@ fn full_btrfs_is_a_full_disk() {
     bare.run(&["trim", "--before", "500"], b"").expect(0);
     bare.free(1);
     wait_for("room again", || (bare.run(&["append"], b"more\n").code() == 0).then_some(()));
+}
+
+/// On btrfs a snapshot goes through the page cache. Without syncs on the way, all of it could be
+/// dirty at once, and delay the syncs of the log.
+#[test]
+fn snapshot_on_btrfs_is_synced_at_intervals() {
+    const INTERVAL_BYTES: usize = 4 << 20;
+    const INTERVALS: usize = 3;
+
+    if !works("mkfs.btrfs", &["--version"]) || !can_trace() {
+        return skipped("mkfs.btrfs or strace is missing or not allowed here");
+    }
+    let mut bare = Bare::made(1, &[SMALL_SEGMENTS]);
+    if let Err(why) = bare.mount_by(&[btrfs(1, 400)]) {
+        return skipped(&why);
+    }
+
+    let trace = bare.dir.join("syncs");
+    bare.start(1, &["strace", "-f", "-qq", "-y", "-e", "trace=fdatasync", "-o", trace.to_str().expect("UTF-8")]);
+    bare.run(&["append"], b"record\n").expect(0);
+    bare.run(&["snapshot", "put", "state", "--offset", "1"], &vec![7; INTERVALS * INTERVAL_BYTES]).expect(0);
+
+    let calls = std::fs::read_to_string(trace).expect("strace has written its output");
+    let syncs = calls.lines().filter(|call| call.contains("/data/snapshot-")).count();
+    assert!(syncs >= INTERVALS, "{calls}");
 }
 
 /// The data directory is in a container image. The first write to a file copies it, and file
