@@ -159,14 +159,17 @@ def check_connect(test: Test) -> None:
     is_configured = False
 
     def feed(numbers: range) -> None:
-        nonlocal is_configured
         with lines.open("a") as file:
             file.writelines(f"{number}\n" for number in numbers)
+
+    def configure() -> None:
+        nonlocal is_configured
         try:
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             is_configured = is_configured or bool(opener.open(request, timeout=PATIENCE_S))
         except OSError:  # The worker is still starting.
             pass
 
+    test.repeat(0.1, configure)
     command = [*fetch.java(test.work), "org.apache.kafka.connect.cli.ConnectDistributed", properties]
     verify_copies(results, survive(test, lambda: command, feed, results))
