@@ -12,7 +12,7 @@ from pathlib import Path
 
 import fetch
 import wire
-from harness import LONG, PATIENCE_S, Skipped, equal, free_ports, require
+from harness import LONG, PATIENCE_S, STEADY, Skipped, equal, free_ports, require
 
 
 def check_tools(test):
@@ -242,7 +242,8 @@ def check_streams(test):
 
 def check_suite(test):
     """Runs the tests of franz-go's package kgo that suite.txt lists."""
-    test.connect()
+    # Its tests of groups fail if the coordinator changes between a join and its sync.
+    test.connect(settings=STEADY)
     names = re.findall(r"^Test\S+", (Path(__file__).parent / "suite.txt").read_text(), re.MULTILINE)
     environment = {**os.environ, "KGO_SEEDS": test.bootstrap, "KGO_TEST_RECORDS": "100000" if LONG else "5000"}
     suite = test.spawn(
