@@ -92,8 +92,8 @@ fn full_btrfs_is_a_full_disk() {
     wait_for("room again", || (bare.run(&["append"], b"more\n").code() == 0).then_some(()));
 }
 
-/// On btrfs a snapshot goes through the page cache. Without syncs on the way, all of it could be
-/// dirty at once, and delay the syncs of the log.
+/// On btrfs, snapshot writes are buffered. Periodic syncs bound their dirty pages, whose writeback
+/// would delay the syncs of the log.
 #[test]
 fn snapshot_on_btrfs_is_synced_at_intervals() {
     const INTERVAL_BYTES: usize = 4 << 20;
