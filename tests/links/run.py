@@ -34,12 +34,13 @@ SCENARIOS: dict[str, Callable[[Cluster], None]] = {
     "slow-links-170ms": partial(scenarios.slow_links, round_trip_ms=170),
     "zones": scenarios.zones,
     "changing-path": scenarios.changing_path,
-    "beside-tcp-40ms": partial(scenarios.beside_tcp, round_trip_ms=40),
+    "beside-tcp-40ms": partial(scenarios.beside_tcp, round_trip_ms=40, least_share=1 / 3),
     "large-packets-lost": scenarios.large_packets_lost,
 }
 if IS_LONG:
     SCENARIOS["lossy-links"] = partial(scenarios.lossy_links, seconds=600)
-    SCENARIOS["beside-tcp-10ms"] = partial(scenarios.beside_tcp, round_trip_ms=10)
+    # This link's queue is short: it holds 17 packets.
+    SCENARIOS["beside-tcp-10ms"] = partial(scenarios.beside_tcp, round_trip_ms=10, least_share=1 / 4)
     SCENARIOS["slow-snapshot"] = scenarios.slow_snapshot
     SCENARIOS["too-distant"] = scenarios.too_distant
     SCENARIOS["slow-links-10ms"] = partial(scenarios.slow_links, round_trip_ms=10)

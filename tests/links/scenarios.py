@@ -169,8 +169,8 @@ def changing_path(cluster: Cluster) -> None:
     use_both(7)
 
 
-def beside_tcp(cluster: Cluster, round_trip_ms: int) -> None:
-    """A flow of the kernel's TCP keeps a third of a link that bulk appends already fill."""
+def beside_tcp(cluster: Cluster, round_trip_ms: int, least_share: float) -> None:
+    """A flow of the kernel's TCP keeps `least_share` of a link that bulk appends already fill."""
     cluster.create(2, "--set=raft.election_ms=2000")
     leader, follower = cluster.hosts.values()
     cluster.client = leader
@@ -206,7 +206,7 @@ def beside_tcp(cluster: Cluster, round_trip_ms: int) -> None:
     share = (tcp_bytes() - before) / total
     print(f"TCP has carried {share:.2f} of the traffic at {round_trip_ms} ms")
     assert appender.poll() is None, "the appends have failed meanwhile"
-    assert 1 / 3 < share < 0.85, share
+    assert least_share < share < 0.85, share
 
 
 def lossy_links(cluster: Cluster, seconds: int) -> None:
