@@ -210,6 +210,9 @@ impl<'a> Operator<'a> {
 
     /// Trims all records of the stream, and of all partitions of the topic but one.
     fn trim_streams(&mut self) {
+        // Otherwise all unread records of the topic could be in the partition that is spared.
+        self.await_records_in_each_partition();
+
         let writer = locked(&self.round.writer);
         let spared = self.rng.random_range(0..writer.partitions);
         let partitions = (0..writer.partitions).filter(|partition| *partition != spared);
@@ -322,6 +325,13 @@ impl<'a> Operator<'a> {
         let first = locked(&self.round.ledger).end();
         let count = 2 * Source::STREAMS.len() * BATCH;
         wait_for("new records", || (locked(&self.round.ledger).acknowledged_since(first) >= count).then_some(()));
+    }
+
+    fn await_records_in_each_partition(&self) {
+        let partitions = locked(&self.round.writer).partitions as usize;
+        let first = locked(&self.round.ledger).end();
+        let are_all_written = || locked(&self.round.ledger).partitions_written_since(first) == partitions;
+        wait_for("new records in each partition", || are_all_written().then_some(()));
     }
 
     /// Waits until these groups have handled a record that the writer sends from now on.

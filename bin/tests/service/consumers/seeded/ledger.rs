@@ -1,6 +1,6 @@
 //! The records that the writer has sent, and the faults that have removed some of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use graven::{ErrorCode, NewRecord, Record};
@@ -105,6 +105,12 @@ impl Ledger {
     /// The number of acknowledged records from the number `first` on.
     pub(super) fn acknowledged_since(&self, first: usize) -> usize {
         self.sent[first..].iter().filter(|sent| sent.is_acknowledged).count()
+    }
+
+    /// The number of the topic's partitions with an acknowledged record from the number `first` on.
+    pub(super) fn partitions_written_since(&self, first: usize) -> usize {
+        let written = self.sent[first..].iter().filter(|sent| sent.is_acknowledged && sent.source == Source::Topic);
+        written.map(|sent| sent.partition).collect::<BTreeSet<_>>().len()
     }
 
     pub(super) fn on_trim(&mut self, source: Source, partition: u32) {
