@@ -210,7 +210,8 @@ impl<'a> Operator<'a> {
 
     /// Trims all records of the stream, and of all partitions of the topic but one.
     fn trim_streams(&mut self) {
-        // Otherwise all unread records of the topic could be in the partition that is spared.
+        // Each partition needs an unread record, so that the trim causes a loss whichever
+        // partition it spares.
         self.await_records_in_each_partition();
 
         let writer = locked(&self.round.writer);

@@ -107,7 +107,7 @@ impl Ledger {
         self.sent[first..].iter().filter(|sent| sent.is_acknowledged).count()
     }
 
-    /// The number of the topic's partitions with an acknowledged record from the number `first` on.
+    /// Counts the topic's partitions that have an acknowledged record numbered `first` or higher.
     pub(super) fn partitions_written_since(&self, first: usize) -> usize {
         let written = self.sent[first..].iter().filter(|sent| sent.is_acknowledged && sent.source == Source::Topic);
         written.map(|sent| sent.partition).collect::<BTreeSet<_>>().len()
