@@ -186,6 +186,9 @@ fn observers_see_each_leader_and_keys_go_with_their_session() {
     wait_for("the key to go", || (dev.run(&["key", "get", "services/1"]).code() == 4).then_some(()));
     let wrong = dev.run(&["elect", "boss", "--json"]).expect(2);
     assert_eq!(wrong.error()["code"], "usage");
+
+    let without_value = dev.run(&["elect", "--json", "boss", "--", "true"]).expect(2).error();
+    assert!(without_value.to_string().contains("the value or the command is missing"), "{without_value}");
 }
 
 /// The holder's client loses its connections silently. Others get the lock when its session

@@ -84,6 +84,10 @@ impl Elect {
                 list(global, LockKind::Election).map(Termination::report)
             }
             None => Err(Failure::usage("a value for others to see is missing: graven elect NAME VALUE -- COMMAND")),
+            // In `graven elect NAME -- COMMAND`, clap takes the command for the value.
+            Some(_) if self.options.command.is_empty() => {
+                Err(Failure::usage("the value or the command is missing: graven elect NAME VALUE -- COMMAND"))
+            }
             Some(value) => self.options.run(global, LockKind::Election, &self.name, value),
         }
     }
