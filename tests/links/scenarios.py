@@ -145,6 +145,8 @@ def changing_path(cluster: Cluster) -> None:
     cluster.create(1)
     cluster.network.link(cluster.network.hosts, mtu=1300)
     cluster.start("n1")
+    # On a busy machine, the first election can take longer than the limits below.
+    cluster.run("append", stdin="first\n")
 
     # Both limits are below the time in which a silent connection is given up.
     cluster.timeout = "6s"
