@@ -22,6 +22,7 @@ mod operations_page;
 mod readme;
 mod snapshot;
 mod states;
+mod users_files;
 
 #[cfg(feature = "all-tests")]
 mod addresses;
