@@ -52,7 +52,7 @@ use graven_net::task::{self, Supervisor};
 use graven_net::tls::TlsIdentity;
 use graven_net::transport;
 use graven_node::config::{HttpSection, NodeConfig};
-use graven_node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, PortThreads, StartError, load_tls};
+use graven_node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, OwnerOnly, PortThreads, StartError, load_tls};
 use tokio::sync::{SetOnce, watch};
 
 use self::access::tokens::TokenCache;
@@ -79,6 +79,7 @@ struct HttpPort {
     config: HttpSection,
     /// The port's TLS identity; `None` for a port without TLS (`http.plain`).
     tls: Option<TlsIdentity>,
+    owner_only: Option<OwnerOnly>,
     /// The handle of the node. It is empty until the node has started.
     node: SetOnce<NodeHandle>,
     bodies: BodyBudget,
@@ -114,6 +115,7 @@ impl HttpServer {
         let port = Arc::new(HttpPort {
             config: config.http.clone(),
             tls,
+            owner_only: OwnerOnly::of(config),
             node: SetOnce::new(),
             bodies: BodyBudget::new(config.limits.queue_bytes),
             unread: UnreadBodies::new(config.limits.queue_bytes),

@@ -166,6 +166,9 @@ pub struct Limits {
     /// The most threads that encrypt and send entries to followers, from 0 to 64. With 0, the
     /// protocol thread does that. The default depends on the number of processors.
     pub sender_threads: usize,
+    /// Whether the ports serve only the node's owner and root under `http.plain`. The default is
+    /// `false`. Needs Linux.
+    pub plain_owner_only: bool,
     /// The longest timeout that a Kafka producer may set for its transactions. The default is 1h.
     pub transaction_timeout: Duration,
     /// Whether clients may append. If not, only the embedding program's own records reach its state
@@ -320,6 +323,7 @@ impl NodeConfig {
                 connections: raw.limits.connections,
                 port_threads: raw.limits.port_threads.unwrap_or_else(crate::threads::port::default_threads),
                 sender_threads: raw.limits.sender_threads.unwrap_or_else(crate::threads::default_sender_threads),
+                plain_owner_only: raw.limits.plain_owner_only,
                 transaction_timeout: raw.limits.transaction_timeout.0,
                 direct_appends: raw.limits.direct_appends,
             },
@@ -428,6 +432,9 @@ impl NodeConfig {
         }
         self.http.check()?;
         self.kafka.check(self.http.plain)?;
+        if self.limits.plain_owner_only && !cfg!(target_os = "linux") {
+            return Err(InvalidValue::new("limits.plain_owner_only", "needs Linux; remove it".to_owned()));
+        }
         if !LOG_LEVELS.contains(&self.log.level.as_str()) {
             return Err(InvalidValue::new(
                 "log.level",
@@ -627,6 +634,7 @@ struct RawLimits {
     connections: usize,
     port_threads: Option<usize>,
     sender_threads: Option<usize>,
+    plain_owner_only: bool,
     transaction_timeout: Age,
     direct_appends: bool,
 }
@@ -639,6 +647,7 @@ impl Default for RawLimits {
             connections: 2048,
             port_threads: None,
             sender_threads: None,
+            plain_owner_only: false,
             // One hour is the default transaction timeout of Apache Flink.
             transaction_timeout: Age(Duration::from_secs(3600)),
             direct_appends: true,

@@ -6,6 +6,8 @@
 
 pub(crate) mod budget;
 pub(crate) mod last_answer;
+#[cfg(feature = "ports")]
+mod owner_only;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,6 +31,8 @@ use tokio::sync::watch;
 
 pub use self::budget::{Budget, BudgetCharge};
 pub use self::last_answer::LastAnswer;
+#[cfg(feature = "ports")]
+pub use self::owner_only::OwnerOnly;
 pub use super::certificate::{is_refusal, keep_reloading, label as certificate_label, presented};
 use super::context::NodeContext;
 pub use super::context::archive_state::ArchiveSummary;

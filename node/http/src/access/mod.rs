@@ -95,7 +95,11 @@ pub(crate) async fn caller(
     resource: Resource,
 ) -> Result<Caller, HttpError> {
     if port.config.plain {
-        return Ok(Caller::new(PLAIN_CALLER, Role::Admin));
+        return match &peer.refusal {
+            // A monitoring agent usually runs as a user of its own.
+            Some(refusal) if parts.uri.path() != "/metrics" => Err(refusal.clone().into()),
+            _ => Ok(Caller::new(PLAIN_CALLER, Role::Admin)),
+        };
     }
     if let Some(header) = parts.headers.get(header::AUTHORIZATION) {
         return Ok(port.tokens.caller(port.node()?, &digest_of(header)?, resource).await?);

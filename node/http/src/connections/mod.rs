@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use graven_net::server::{Credential, Origin};
+use graven_net::server::{Credential, Failure, Origin};
 use graven_net::tls::{Drain, Port, UnixTime, Verified, lapsed};
 use graven_net::{open_files, task};
 use graven_node::config::HttpSection;
@@ -44,6 +44,8 @@ use crate::limits::unread_bodies::{Allowance, STREAM_WINDOW_BYTES};
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
     pub(crate) certificate: Option<Verified>,
+    /// The answer to the caller's requests, if `limits.plain_owner_only` keeps its user out.
+    pub(crate) refusal: Option<Failure>,
     /// Whether the connection was accepted beyond the limit `http.connections`. See `caller_limits`
     /// for what it then serves.
     pub(crate) is_beyond_limit: bool,
@@ -146,6 +148,7 @@ async fn serve(
     _permit: Option<OwnedSemaphorePermit>,
     stop: watch::Receiver<bool>,
 ) {
+    peer.refusal = port.owner_only.as_ref().and_then(|owner_only| owner_only.check(&stream).err());
     let stream = StallGuard::new(stream, Arc::clone(&peer.unfinished));
     let Some(tls) = port.tls() else { return serve_http(port, stream, peer, Drain::NEVER, stop).await };
     let presented = match tls.port_tls(Port::Http) {

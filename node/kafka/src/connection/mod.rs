@@ -20,7 +20,7 @@ use futures_util::FutureExt as _;
 use graven_net::server::Origin;
 use graven_net::tls::{Drain, Port, PortTls, Trusted, UnixTime, Verified};
 use graven_net::{open_files, task};
-use graven_node::handle::{BudgetCharge, is_refusal};
+use graven_node::handle::{BudgetCharge, OwnerOnly, is_refusal};
 use graven_protocol::topics::KAFKA_LEVEL;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -55,6 +55,7 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
     }
 
     let login_slots = Arc::new(Semaphore::new(port.node.config().limits.connections));
+    let owner_only = OwnerOnly::of(port.node.config());
     let mut has_logged_level = false;
     loop {
         let Ok((mut stream, address)) = listener.accept().await else {
@@ -77,6 +78,10 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
         if open_files::is_reserved(&stream) {
             let message = "the node is near its limit of open files; raise LimitNOFILE or ulimit -n";
             log_end(&port, address, &io::Error::new(io::ErrorKind::QuotaExceeded, message));
+            continue;
+        }
+        if let Some(Err(refusal)) = owner_only.as_ref().map(|owner_only| owner_only.check(&stream)) {
+            log_end(&port, address, &io::Error::new(io::ErrorKind::PermissionDenied, refusal.message));
             continue;
         }
         let Ok(login_slot) = Arc::clone(&login_slots).try_acquire_owned() else {
@@ -110,10 +115,11 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
     }
 }
 
-/// Logs why a connection ended. A reached limit or a malformed request is logged as a warning,
-/// because the client gets no error message in those cases.
+/// Logs why a connection ended. A reached limit, a refused user or a malformed request is logged as
+/// a warning, because the client gets no error message in those cases.
 fn log_end(port: &KafkaPort, address: SocketAddr, cause: &io::Error) {
-    let is_refused = matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::Unsupported);
+    use io::ErrorKind::{PermissionDenied, QuotaExceeded, Unsupported};
+    let is_refused = matches!(cause.kind(), PermissionDenied | QuotaExceeded | Unsupported);
     if is_refused && port.may_warn() {
         warn!(%address, "closed a Kafka connection: {cause}");
     } else {
