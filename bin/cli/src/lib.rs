@@ -46,6 +46,7 @@ mod error;
 mod guard;
 mod nodes;
 mod out;
+mod own_file;
 mod progress;
 mod records;
 mod recovery;

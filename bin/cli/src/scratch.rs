@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{CliResult, Failure};
 
+const PREFIX: &str = "graven-trial-";
+
 /// A newly created temporary directory. Dropping this value removes the directory and its contents.
 #[derive(Debug)]
 pub(crate) struct Scratch {
@@ -15,13 +17,18 @@ pub(crate) struct Scratch {
 
 impl Scratch {
     pub(crate) fn create(parent: &Path) -> CliResult<Scratch> {
-        let path = parent.join(format!("graven-trial-{:08x}", rand::random::<u32>()));
+        let path = parent.join(format!("{PREFIX}{:08x}", rand::random::<u32>()));
         // Make the directory accessible only to this user, because it may contain a copy of a log.
         DirBuilder::new()
             .mode(0o700)
             .create(&path)
             .map_err(|error| Failure::io(format_args!("create {}", path.display()), &error))?;
         Ok(Scratch { path })
+    }
+
+    /// Whether `path` is named like a temporary directory.
+    pub(crate) fn is_one(path: &Path) -> bool {
+        path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
     }
 
     /// Creates the temporary directory under the working directory. `/tmp` is avoided because it is

@@ -300,7 +300,7 @@ mod slow {
         assert_eq!(refused["details"]["snapshot_offset"], 40, "{refused}");
         dev.run(&["trim", "--before", "40"]).expect(0);
         // A newer, empty snapshot.
-        dev.put_snapshot("a", "80", b"");
+        until_taken(|| dev.run(&["snapshot", "put", "a", "--offset", "80", "--allow-empty"]));
         assert!(dev.run(&["snapshot", "get", "a"]).expect(0).stdout.is_empty());
         dev.run(&["trim", "--before", "60"]).expect(0);
         dev.run(&["trim", "--before", "61"]).expect(4);

@@ -180,7 +180,7 @@ fn write(path: &Path, peers: Vec<Peer>) -> std::io::Result<()> {
         return Ok(());
     }
 
-    replace_file(path, text.as_bytes(), 0o666)
+    replace_file(path, text.as_bytes(), 0o644)
 }
 
 fn path(config: &NodeConfig) -> PathBuf {

@@ -423,12 +423,10 @@ fn without_manifest(dir: &Path) -> BackupError {
 
 /// Whether `name` is one of the file names that a backup uses, other than the finished manifest.
 pub(super) fn is_part(name: &str) -> bool {
+    let is_number = |text: &str| text.len() == 16 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     name == CHECKPOINT
         || name == UNFINISHED
-        || ["frames-", "state-"].iter().any(|prefix| name.starts_with(prefix))
-        || name
-            .strip_prefix("checkpoint-")
-            .is_some_and(|index| index.len() == 16 && u64::from_str_radix(index, 16).is_ok())
+        || ["frames-", "state-", "checkpoint-"].iter().any(|prefix| name.strip_prefix(prefix).is_some_and(is_number))
         || FileId::of_name(name).is_some()
         || body::id_of(name).is_some()
 }

@@ -26,7 +26,7 @@ use super::{
     Backup, BackupError, CHECKPOINT, FORMAT_VERSION, FramesFile, MANIFEST, Manifest, PlainFile, SnapshotFile, earlier,
     frames_name, later_checkpoint_name,
 };
-use crate::disk::dir_entries::names_in;
+use crate::disk::dir_entries::{create_dirs, names_in};
 
 /// Writes a backup into an empty directory, or updates a finished one.
 ///
@@ -688,7 +688,7 @@ fn claim(dir: &Path) -> Result<bool, BackupError> {
         Ok(_) => Err(BackupError::NotEmpty { dir: dir.to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if let Some(parent) = parent_of(dir) {
-                fs::create_dir_all(parent).map_err(BackupError::io("make", parent))?;
+                create_dirs(parent).map_err(BackupError::io("make", parent))?;
             }
             fs::DirBuilder::new().mode(0o700).create(dir).map_err(BackupError::io("make", dir))?;
             Ok(true)

@@ -44,7 +44,7 @@ impl Zones {
     /// Stores this node's zone durably. Blocks on the disk.
     pub(crate) fn assign(&self, data_dir: &Path, zone: String) -> io::Result<()> {
         let _writing = lock(&self.writing);
-        replace_file(&data_dir.join(FILE), format!("{zone}\n").as_bytes(), 0o666)?;
+        replace_file(&data_dir.join(FILE), format!("{zone}\n").as_bytes(), 0o644)?;
 
         *lock(&self.own) = Some(zone);
         Ok(())

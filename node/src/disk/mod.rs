@@ -12,3 +12,4 @@ pub(crate) mod machine_files;
 pub(crate) mod newest_segment;
 pub(crate) mod replace_file;
 pub(crate) mod scrub_pace;
+pub(crate) mod users_file;

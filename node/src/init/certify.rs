@@ -66,7 +66,7 @@ pub fn node_validity(dir: &Path, name: &str) -> Result<Validity, InitError> {
 
     expiries.insert(name, seconds_of(validity.not_after));
     let text: String = expiries.iter().map(|(node, at)| format!("{node} {at}\n")).collect();
-    replace_file(&file, text.as_bytes(), 0o666).map_err(InitError::io("write", &file))?;
+    replace_file(&file, text.as_bytes(), 0o644).map_err(InitError::io("write", &file))?;
     Ok(validity)
 }
 

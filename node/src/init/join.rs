@@ -8,6 +8,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use graven_net::text_file;
 use graven_net::tls::{self, CertReport, Signer};
 use graven_wal::{Disk as _, Identity, RealDisk, owner};
 
@@ -16,7 +17,7 @@ use super::{
     InitError, NewNode, Setting, give_to_owner, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree,
 };
 use crate::config::NodeConfig;
-use crate::disk::dir_entries::names_in;
+use crate::disk::dir_entries::{create_dirs, names_in};
 use crate::disk::replace_file::replace_file;
 
 /// The file in the certificate authority's directory that holds the highest node id assigned so
@@ -137,7 +138,7 @@ impl JoiningNode {
         let home = self.home();
         let replaced = home.join(REPLACED);
         let aside = replaced.join(format!("by-{id}"));
-        fs::create_dir_all(&aside).map_err(InitError::io("make", &aside))?;
+        create_dirs(&aside).map_err(InitError::io("make", &aside))?;
         sync_dir(&replaced)?;
 
         // `graven.toml` goes last, so that a run after an interruption still finds the settings.
@@ -170,16 +171,17 @@ impl JoiningNode {
         }
 
         let signer = Signer::load(&ca)?;
+        let mut settings = self.shared_settings()?;
         let id = self.take_id(&ca, running.newest_id)?;
         let staging = self.staging();
         remove(&staging, fs::remove_dir_all)?;
 
         let identity = Identity { cluster: signer.cluster(), node: id, incarnation: rand::random() };
-        let mut settings = self.shared_settings();
         running.retention.apply(&mut settings);
         // A node that other hosts can reach needs TLS, even if the nodes on this machine run
         // without TLS.
-        settings.retain(|setting| setting.key != "http.plain" || self.node.is_local());
+        let is_for_plain = |setting: &Setting| ["http.plain", "limits.plain_owner_only"].contains(&&*setting.key);
+        settings.retain(|setting| self.node.is_local() || !is_for_plain(setting));
         settings.extend(self.settings.iter().cloned());
 
         stage_node(&staging, &signer, &self.node, identity, &settings, &[])?;
@@ -210,7 +212,7 @@ impl JoiningNode {
         };
 
         let id = written.max(self.highest_id()).max(confirmed) + 1;
-        replace_file(&file, format!("{id}\n").as_bytes(), 0o666).map_err(InitError::io("write", &file))?;
+        replace_file(&file, format!("{id}\n").as_bytes(), 0o644).map_err(InitError::io("write", &file))?;
         Ok(id)
     }
 
@@ -226,19 +228,26 @@ impl JoiningNode {
     /// of its own name, or else the first one.
     #[must_use]
     pub fn settings_file(&self) -> Option<PathBuf> {
-        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let nodes = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
-        let files = nodes.map(|entry| entry.path().join("graven.toml")).filter(|file| read_table(file).is_some());
-        files.min_by_key(|file| (!file.starts_with(self.home()), file.clone()))
+        let names = names_in(&self.dir).unwrap_or_default();
+        let dirs = names.iter().filter(|name| !name.starts_with('.')).map(|name| self.dir.join(name));
+        let files = dirs.filter(|dir| dir.is_dir()).map(|dir| dir.join("graven.toml"));
+
+        // A directory that this user may not enter comes last, because it need not be a node's.
+        let possible = files.filter(|file| !matches!(file.try_exists(), Ok(false)));
+        possible.min_by_key(|file| (!file.exists(), !file.starts_with(self.home()), file.clone()))
     }
 
     /// The cluster-wide settings in [`JoiningNode::settings_file`]. A node that replaces another
     /// one at its address also gets its zone, its sockets and its other addresses.
-    fn shared_settings(&self) -> Vec<Setting> {
-        let Some(file) = self.settings_file() else { return Vec::new() };
-        let table = read_table(&file).unwrap_or_default();
-        let is_in_place = file.starts_with(self.home())
-            && NodeConfig::load(&file).is_ok_and(|old| old.advertise.peer == self.node.peer_address());
+    fn shared_settings(&self) -> Result<Vec<Setting>, InitError> {
+        let Some(file) = self.settings_file() else { return Ok(Vec::new()) };
+        let unusable = |why: String| {
+            let next = "the new node takes its settings from that file, so correct it or move it away";
+            InitError::Request(format!("{why}; {next}"))
+        };
+        let config = NodeConfig::load(&file).map_err(|cause| unusable(cause.to_string()))?;
+        let table = read_table(&file).map_err(|why| unusable(format!("{}: {why}", file.display())))?;
+        let is_in_place = file.starts_with(self.home()) && config.advertise.peer == self.node.peer_address();
 
         let mut settings = Vec::new();
         for (name, value) in table {
@@ -251,12 +260,13 @@ impl JoiningNode {
                 value => settings.push(Setting { key: name, value }),
             }
         }
-        settings
+        Ok(settings)
     }
 }
 
-fn read_table(file: &Path) -> Option<toml::Table> {
-    fs::read_to_string(file).ok()?.parse().ok()
+fn read_table(file: &Path) -> Result<toml::Table, String> {
+    let bytes = text_file::read_config(file).map_err(|cause| cause.to_string())?;
+    text_file::decode(bytes).and_then(|text| text_file::parse_toml(&text)).map_err(|(_, why)| why)
 }
 
 #[cfg(test)]
@@ -285,6 +295,29 @@ mod tests {
         assert_eq!(join("n3=127.0.0.1:7020").create().expect("made").id, 4);
         fs::remove_file(dir.path().join("ca").join(NEWEST_FILE)).expect("removed");
         assert_eq!(join("n5=127.0.0.1:7040").create().expect("made").id, 5);
+    }
+
+    #[test]
+    fn settings_that_cannot_be_used_are_named_and_no_node_is_made() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let node = |text: &str| NewNode::parse(text).expect("good");
+        let nodes = vec![node("n1=127.0.0.1:7000"), node("n2=127.0.0.1:7010")];
+        let settings = vec![Setting::parse("wal.segment_bytes=64K").expect("good")];
+        NewCluster { dir: dir.path().to_owned(), nodes, settings }.create().expect("made");
+        let join = JoiningNode { dir: dir.path().to_owned(), node: node("n3=127.0.0.1:7020"), settings: Vec::new() };
+        let file = dir.path().join("n1/graven.toml");
+        let good = fs::read_to_string(&file).expect("a file");
+
+        for broken in [format!("{good}[wal]\n"), format!("{good}[limit]\nconnections = 9\n"), String::new()] {
+            fs::write(&file, broken).expect("written");
+            let message = join.create().expect_err("refused").to_string();
+            assert!(message.contains("n1/graven.toml"), "{message}");
+        }
+
+        fs::write(&file, format!("\u{feff}{good}")).expect("written");
+        let files = join.create().expect("made");
+        assert_eq!(files.id, 3, "a refusal uses up no id");
+        assert_eq!(NodeConfig::load(&files.node_file).expect("valid").wal.segment_bytes, 64 << 10);
     }
 
     #[test]

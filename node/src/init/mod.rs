@@ -36,7 +36,7 @@ use self::certify::certify;
 pub use self::certify::node_validity;
 use crate::certificate::advertised;
 use crate::config::{ConfigError, NodeConfig, check_name, split_address};
-use crate::disk::dir_entries::names_in;
+use crate::disk::dir_entries::{create_dirs, names_in};
 
 /// The name and address of a node to create, as given on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -330,12 +330,30 @@ impl NewCluster {
         self.create_with(|staging, cluster| self.stage(staging, &Signer::create(cluster, Some(root))?))
     }
 
+    /// Removes the files that an interrupted [`NewCluster::create`] has moved into place, and no
+    /// others. The caller must know that no node has used them.
+    ///
+    /// # Errors
+    /// [`InitError::Io`].
+    #[doc(hidden)]
+    pub fn discard_interrupted(&self) -> Result<(), InitError> {
+        let staging = self.dir.join(STAGING);
+        if !staging.join(MOVING).exists() {
+            return Ok(());
+        }
+
+        for name in self.entries().iter().filter(|name| !staging.join(name).exists()) {
+            let path = self.dir.join(name);
+            remove(&path, if path.is_dir() { fs::remove_dir_all } else { fs::remove_file })?;
+        }
+        remove(&staging, fs::remove_dir_all)
+    }
+
     /// Creates a cluster with a new random id. `stage` writes its files into the staging directory,
     /// and this function then moves the files into the cluster's directory.
     fn create_with<E: From<InitError>>(&self, stage: impl FnOnce(&Path, u128) -> Result<(), E>) -> Result<Created, E> {
         self.check()?;
-        let mut builder = fs::DirBuilder::new();
-        builder.recursive(true).create(&self.dir).map_err(InitError::io("make", &self.dir))?;
+        create_dirs(&self.dir).map_err(InitError::io("make", &self.dir))?;
         let staging = self.staging()?;
         let cluster = rand::random::<u128>();
         if let Err(error) = stage(&staging, cluster) {
@@ -682,7 +700,7 @@ fn copy_into(from: &Path, to: &Path) -> io::Result<()> {
             owner::create_dir(&copy)?;
             copy_into(&source, &copy)?;
         } else {
-            let file = owner::create_new(&copy, fs::File::options().write(true))?;
+            let file = owner::create_new(&copy, fs::File::options().write(true).mode(0o600))?;
             fs::copy(&source, &copy)?;
             file.sync_all()?;
         }

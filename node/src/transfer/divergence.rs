@@ -7,6 +7,7 @@
 //! the file.
 
 use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -266,8 +267,10 @@ pub(crate) fn note(data_dir: &Path, alarm: &Alarm) {
     let dir = data_dir.to_owned();
     let words = alarm.to_string();
     let write = move || {
-        let mut file =
-            graven_wal::owner::open_or_create(&dir.join(MARK), std::fs::File::options().write(true).truncate(true))?;
+        let mut file = graven_wal::owner::open_or_create(
+            &dir.join(MARK),
+            std::fs::File::options().write(true).truncate(true).mode(0o644),
+        )?;
         writeln!(file, "{words}")?;
         file.sync_all()?;
         std::fs::File::open(dir)?.sync_all()

@@ -428,7 +428,7 @@ impl RealDisk {
 
     fn options(mode: WriteMode) -> OpenOptions {
         let mut options = OpenOptions::new();
-        options.read(true).write(true);
+        options.read(true).write(true).mode(0o644);
         match mode {
             WriteMode::Buffered => {}
             WriteMode::Durable => {

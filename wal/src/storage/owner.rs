@@ -6,9 +6,9 @@
 //!
 //! All changes are best effort: some file systems have no owners, or refuse to change them.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown, lchown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown, lchown};
 use std::path::Path;
 
 use rustix::fs::OFlags;
@@ -71,20 +71,20 @@ pub fn open_or_create(path: &Path, options: &OpenOptions) -> io::Result<File> {
     create_new(path, options).or_else(|_| options.clone().create(true).open(path))
 }
 
-/// Like [`fs::write`], through [`open_or_create`].
+/// Like [`fs::write`], through [`open_or_create`]. Only its owner may write to a new file.
 ///
 /// # Errors
 /// As [`fs::write`].
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    open_or_create(path, OpenOptions::new().write(true).truncate(true))?.write_all(bytes)
+    open_or_create(path, OpenOptions::new().write(true).truncate(true).mode(0o644))?.write_all(bytes)
 }
 
-/// Creates a directory for the owner of its parent.
+/// Creates a directory for the owner of its parent. Only that owner may write to it.
 ///
 /// # Errors
 /// As [`fs::create_dir`].
 pub fn create_dir(path: &Path) -> io::Result<()> {
-    fs::create_dir(path)?;
+    DirBuilder::new().mode(0o755).create(path)?;
 
     let flags = (OFlags::DIRECTORY | OFlags::NOFOLLOW).bits() as i32;
     if let Some(owner) = path.parent().and_then(Owner::of)

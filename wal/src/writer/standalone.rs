@@ -3,7 +3,9 @@
 //! Such a log has the same format as a node's. Each entry is a frame with one record, and the log
 //! belongs to a fixed identity, so that a node's directory is never opened by mistake.
 
+use std::fs::DirBuilder;
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use graven_frame::{Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind, MAX_RECORD_BYTES};
@@ -94,7 +96,7 @@ impl<D: Disk> Wal<D> {
 
 /// Durably creates `dir`, unless it exists.
 pub(crate) fn create_directory(dir: &Path) -> io::Result<()> {
-    match std::fs::create_dir(dir) {
+    match DirBuilder::new().mode(0o755).create(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }

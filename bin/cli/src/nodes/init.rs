@@ -134,17 +134,17 @@ impl Init {
         let first = if is_local { "run it:" } else { COPY };
         note(global, format_args!("created node {name}, id {}; {first}", made.id));
         out::print(&format!("graven start --config {}\n", quoted(&made.node_file)))?;
+
+        // Without `--client`, the printed commands could reach another cluster.
+        let client =
+            global.client.clone().or_else(|| Some(joining.dir.join("client.toml")).filter(|file| file.exists()));
+        let client = client.map(|file| format!(" --client {}", quoted(&file))).unwrap_or_default();
+        let options = format!("--address {address}{client}");
         if self.replace {
-            note(global, format_args!("then run `graven member replace {name} {name} --address {address}`"));
+            note(global, format_args!("then run `graven member replace {name} {name} {options}`"));
         } else {
-            note(
-                global,
-                format_args!("then add it to the cluster with `graven member add {name} --address {address}`"),
-            );
-            note(
-                global,
-                format_args!("or let it succeed a member, with `graven member replace OLD {name} --address {address}`"),
-            );
+            note(global, format_args!("then add it to the cluster with `graven member add {name} {options}`"));
+            note(global, format_args!("or let it succeed a member, with `graven member replace OLD {name} {options}`"));
         }
         note(global, if is_local { NO_COPY } else { ONE_PLACE });
         Ok(())

@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -167,7 +168,7 @@ impl Writer {
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    graven_wal::owner::open_or_create(path, File::options().append(true))
+    graven_wal::owner::open_or_create(path, File::options().append(true).mode(0o644))
 }
 
 /// Writes all of `line`, waiting while a pipe is full. Returns `false` on an error such as a closed

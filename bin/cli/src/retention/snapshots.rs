@@ -8,8 +8,9 @@ use std::task::{Context, Poll};
 use clap::{Args, Subcommand};
 use graven_net::client::{Client, SnapshotEntry, SnapshotInfo, SnapshotReader, SnapshotState};
 use graven_net::tls::UnixTime;
+use graven_node::internals::UsersFile;
 use serde_json::{Value, json};
-use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt, BufReader, ReadBuf};
 
 use crate::Global;
 use crate::context::{self, Signals};
@@ -30,16 +31,7 @@ enum Action {
     #[command(
         after_help = "Example: graven snapshot put orders --offset 70000 orders.db\n\nReturns when a majority of the nodes has stored the snapshot. Records from that offset on cannot be trimmed until a newer snapshot is stored under the name, or the name is dropped."
     )]
-    Put {
-        /// The application's name for its snapshots
-        name: String,
-        /// The state is the result of all records below this offset
-        #[arg(long, value_name = "OFFSET")]
-        offset: u64,
-        /// The file with the state; stdin if omitted or `-`
-        #[arg(value_name = "FILE")]
-        file: Option<PathBuf>,
-    },
+    Put(Put),
     /// Write the newest snapshot with this name to stdout or to a file
     #[command(
         after_help = "Example: graven snapshot get orders --output orders.db\n\nContinue after the snapshot with `graven read --from OFFSET`. The offset is printed on stderr, and with --json and --output on stdout."
@@ -47,7 +39,7 @@ enum Action {
     Get {
         /// The name
         name: String,
-        /// The file to write; it appears when it is complete
+        /// The file to write; it appears when it is complete. A new file is private
         #[arg(long, short, value_name = "FILE")]
         output: Option<PathBuf>,
     },
@@ -61,6 +53,27 @@ enum Action {
     },
 }
 
+#[derive(Debug, Args)]
+struct Put {
+    /// The application's name for its snapshots
+    name: String,
+    /// The state is the result of all records below this offset
+    #[arg(long, value_name = "OFFSET")]
+    offset: u64,
+    /// The file with the state; stdin if omitted or `-`
+    #[arg(value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Store the state even if it has no bytes
+    #[arg(long)]
+    allow_empty: bool,
+}
+
+impl Put {
+    fn file(&self) -> Option<&Path> {
+        self.file.as_deref().filter(|file| *file != Path::new("-"))
+    }
+}
+
 /// Maximum number of attempts to upload a snapshot file. An upload fails if the leader is lost
 /// meanwhile.
 const PUT_TRIES: usize = 3;
@@ -69,12 +82,11 @@ const WRITE_BYTES: usize = 256 << 10;
 impl Snapshot {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         match &self.action {
-            Action::Put { name, offset, file } => {
-                let file = file.as_deref().filter(|file| *file != Path::new("-"));
+            Action::Put(args) => {
                 // Checks the file before connecting, so that a mistyped file name is reported at
                 // once.
-                let size = file.map(regular_file_size).transpose()?.flatten();
-                context::block_on(global, put(name, *offset, file, size, global))
+                let size = args.file().map(regular_file_size).transpose()?.flatten();
+                context::block_on(global, put(args, size, global))
             }
             Action::Get { name, output } => context::block_on(global, get(name, output.as_deref(), global)),
             Action::List => {
@@ -103,7 +115,7 @@ fn unreadable(file: &Path, cause: &io::Error) -> Failure {
     Failure::usage(format!("cannot read {}: {cause}; nothing was sent", file.display()))
 }
 
-async fn put(name: &str, offset: u64, file: Option<&Path>, size: Option<u64>, global: &Global) -> CliResult {
+async fn put(args: &Put, size: Option<u64>, global: &Global) -> CliResult {
     let mut signals = Signals::install()?;
     let client = signals.interrupt(context::connect(global)).await?;
 
@@ -111,7 +123,7 @@ async fn put(name: &str, offset: u64, file: Option<&Path>, size: Option<u64>, gl
     let info = loop {
         tries += 1;
         let put = tokio::select! {
-            put = put_once(&client, name, offset, file, size, global) => put,
+            put = put_once(&client, args, size, global) => put,
             () = signals.recv() => return Err(Failure::interrupted().with_outcome(Outcome::Unknown)),
         };
         match put {
@@ -135,23 +147,23 @@ async fn put(name: &str, offset: u64, file: Option<&Path>, size: Option<u64>, gl
     print_done(global, &to_json(&info), text)
 }
 
-async fn put_once(
-    client: &Client,
-    name: &str,
-    offset: u64,
-    file: Option<&Path>,
-    size: Option<u64>,
-    global: &Global,
-) -> CliResult<SnapshotInfo> {
-    let bar = Progress::new(global, size, BYTES);
-    let info = match file {
-        Some(path) => {
-            let file = tokio::fs::File::open(path).await.map_err(|cause| unreadable(path, &cause))?;
-            client.put_snapshot_sized(name, offset, size, Counted { inner: file, bar }).await?
-        }
-        None => client.put_snapshot(name, offset, Counted { inner: tokio::io::stdin(), bar }).await?,
+async fn put_once(client: &Client, args: &Put, size: Option<u64>, global: &Global) -> CliResult<SnapshotInfo> {
+    let path = args.file().unwrap_or(Path::new("stdin"));
+    let input: Box<dyn AsyncRead + Send + Unpin> = match args.file() {
+        Some(file) => Box::new(tokio::fs::File::open(file).await.map_err(|cause| unreadable(path, &cause))?),
+        None => Box::new(tokio::io::stdin()),
     };
-    Ok(info)
+
+    // A program that fails before its first byte leaves an empty input, which must not replace the
+    // last good state.
+    let mut input = BufReader::new(input);
+    if input.fill_buf().await.map_err(|cause| unreadable(path, &cause))?.is_empty() && !args.allow_empty {
+        let next = "if the state really has no bytes, add --allow-empty";
+        return Err(Failure::usage(format!("{} is empty, so nothing was stored; {next}", path.display())));
+    }
+
+    let body = Counted { inner: input, bar: Progress::new(global, size, BYTES) };
+    Ok(client.put_snapshot_sized(&args.name, args.offset, size, body).await?)
 }
 
 async fn get(name: &str, output: Option<&Path>, global: &Global) -> CliResult {
@@ -171,9 +183,12 @@ async fn get(name: &str, output: Option<&Path>, global: &Global) -> CliResult {
             out.flush()?;
         }
         Some(path) => {
-            let mut part = PartialFile::create(path)?;
-            signals.interrupt(copy(&mut body, |bytes| part.write(bytes))).await?;
-            part.publish()?;
+            let unwritable = |cause| Failure::usage(format!("cannot write {}: {cause}", path.display()));
+            let mut file = UsersFile::create(path, 0o600).map_err(unwritable)?;
+
+            let failed = |cause| Failure::io(format_args!("write {}", path.display()), &cause);
+            signals.interrupt(copy(&mut body, |bytes| file.write_all(bytes).map_err(failed))).await?;
+            file.publish().map_err(failed)?;
             if global.json {
                 return out::print_json(&to_json(&info));
             }
@@ -201,53 +216,6 @@ async fn copy(body: &mut Counted<SnapshotReader>, mut write: impl FnMut(&[u8]) -
 pub(crate) fn read_failed(cause: io::Error) -> Failure {
     let failure = cause.get_ref().and_then(|inner| inner.downcast_ref::<graven_protocol::Failure>()).cloned();
     failure.map_or_else(|| Failure::internal(format!("cannot read the snapshot: {cause}")), Failure::from)
-}
-
-/// An output file that is written under a temporary name and renamed when complete. Dropping this
-/// value before the rename removes the temporary file.
-struct PartialFile<'a> {
-    path: &'a Path,
-    temporary: PathBuf,
-    file: std::fs::File,
-}
-
-impl<'a> PartialFile<'a> {
-    fn create(path: &'a Path) -> CliResult<PartialFile<'a>> {
-        // The final rename can replace a symbolic link, but not a directory.
-        let is_directory = path.is_dir() && !path.is_symlink();
-        let Some(name) = path.file_name().filter(|_| !is_directory) else {
-            return Err(Failure::usage(format!("{} does not name a file", path.display())));
-        };
-        let temporary = path.with_file_name(format!(".{}.{}.part", name.display(), std::process::id()));
-        let made = std::fs::OpenOptions::new().write(true).create_new(true).open(&temporary);
-        let file = made.map_err(|cause| Failure::usage(format!("cannot write {}: {cause}", path.display())))?;
-        Ok(PartialFile { path, temporary, file })
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> CliResult {
-        self.file.write_all(bytes).map_err(|cause| self.write_failed(&cause))
-    }
-
-    fn publish(self) -> CliResult {
-        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let published = self
-            .file
-            .sync_all()
-            .and_then(|()| std::fs::rename(&self.temporary, self.path))
-            .and_then(|()| std::fs::File::open(dir)?.sync_all());
-        published.map_err(|cause| self.write_failed(&cause))
-    }
-
-    fn write_failed(&self, cause: &io::Error) -> Failure {
-        Failure::io(format_args!("write {}", self.path.display()), cause)
-    }
-}
-
-impl Drop for PartialFile<'_> {
-    fn drop(&mut self) {
-        // After `publish`, the temporary name no longer exists, so the removal does nothing.
-        let _ = std::fs::remove_file(&self.temporary);
-    }
 }
 
 fn to_json(info: &SnapshotInfo) -> Value {

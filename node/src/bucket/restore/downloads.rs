@@ -17,6 +17,7 @@ use super::{FetchError, History};
 use crate::backup::BackupError;
 use crate::bucket::client::{self, Bucket, Request};
 use crate::bucket::store::failure;
+use crate::disk::dir_entries::create_dirs;
 
 /// The pause between two attempts doubles within these bounds.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
@@ -147,10 +148,10 @@ impl<'a> Downloads<'a> {
     }
 
     fn keep(&self, path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
-        // Create the parent (the cluster's directory) separately, with default permissions. Only
-        // the download directory is restricted to its owner.
+        // Create the parent (the cluster's directory) separately, because only the download
+        // directory is restricted to its owner.
         if let Some(parent) = self.dir.parent() {
-            fs::create_dir_all(parent).map_err(BackupError::io("make", parent))?;
+            create_dirs(parent).map_err(BackupError::io("make", parent))?;
         }
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         made.and_then(|()| fs::write(path, bytes)).map_err(BackupError::io("write", path))

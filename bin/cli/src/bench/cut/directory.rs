@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use graven_wal::{Disk, RealDisk, inspect};
@@ -73,7 +73,7 @@ impl RunDirectory {
         // This removes only an empty directory.
         let _ = fs::remove_dir(&self.path);
 
-        match fs::create_dir(&self.path) {
+        match fs::DirBuilder::new().mode(0o755).create(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 self.check_unused()?;
                 Err(self.occupied())
@@ -102,7 +102,7 @@ impl RunDirectory {
     /// Durably creates the control page, and makes the whole path of the directory durable.
     pub(super) fn create_control(&self, run: RunId) -> CliResult<Control> {
         let create = || {
-            let file = File::create_new(self.control_path(run))?;
+            let file = File::options().write(true).create_new(true).mode(0o644).open(self.control_path(run))?;
             file.write_all_at(&[0; CONTROL_BYTES], 0)?;
             file.sync_all()?;
             self.sync_path()?;

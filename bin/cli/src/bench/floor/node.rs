@@ -29,6 +29,7 @@ use super::super::worker::{NAME, load_identity, stdin_closed};
 use super::{loopback, receive};
 use crate::context::block_on_this_thread;
 use crate::error::{CliResult, Failure};
+use crate::scratch::Scratch;
 use crate::{Global, out};
 
 /// Worker process of `graven bench floor`
@@ -64,6 +65,10 @@ const BETWEEN_NODES: RawSettings = RawSettings { lane: Lane::Peer, mtu: Mtu::Aut
 impl FloorNode {
     /// Serves until the client disconnects or the parent process ends.
     pub(crate) fn run(&self, global: &Global) -> CliResult {
+        if !Scratch::is_one(&self.dir) {
+            return Err(Failure::usage("this worker deletes its directory; only `graven bench floor` may start it"));
+        }
+
         let ended = block_on_this_thread(global, async {
             let log = Log::create(&self.dir.join(format!("n{}", self.at)))?;
             let frames = Frames { node: self, waiting: Vec::new(), last: LogBase::default() };

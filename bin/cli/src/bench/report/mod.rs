@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use clap::Args;
+use graven_node::internals::create_dirs;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -28,7 +29,7 @@ use crate::{Global, context, out};
 /// Run all benchmarks and write a page that compares each result with the best possible
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench report --output report\n\nWrites README.md and charts into the directory. The disk of the working directory is measured.\nA failed measurement is shown as failed, in JSON as null, and the command then ends with an error.\nIn JSON, ratio is figure / limit; share is the same for rates and its inverse for times.\nA full run takes some minutes and temporarily up to 10 GB of disk space."
+    after_help = "Example: graven bench report --output report\n\nWrites README.md and charts into the directory, and replaces only those of an earlier report. The disk of the working directory is measured.\nA failed measurement is shown as failed, in JSON as null, and the command then ends with an error.\nIn JSON, ratio is figure / limit; share is the same for rates and its inverse for times.\nA full run takes some minutes and temporarily up to 10 GB of disk space."
 )]
 pub(super) struct Report {
     /// The directory for the page, created if needed
@@ -92,7 +93,8 @@ impl Report {
         if wanted.is_empty() {
             return Err(Failure::usage(format!("no row of the report has {:?} in its name", self.only)));
         }
-        std::fs::create_dir_all(&self.output)
+        page::check_place(&self.output)?;
+        create_dirs(&self.output)
             .map_err(|error| Failure::usage(format!("cannot create {}: {error}", self.output.display())))?;
 
         // Check the machine's load average now, before the benchmarks add their own load.
@@ -248,5 +250,12 @@ mod tests {
         assert!(page.contains("| failed | failed: ") && page.contains("| failed | - |"), "{page}");
         assert!(page.contains("| 0.25 |") && page.contains("Warning: it is busy."), "{page}");
         assert!(page.contains("(disk.svg)") && dir.path.join("disk.svg").exists(), "{page}");
+
+        page::check_place(&dir.path).expect("a report may replace an earlier one");
+        for name in ["README.md", "shares.svg", "latencies.svg", "disk.svg"] {
+            std::fs::write(dir.path.join(name), "mine").expect("written");
+            assert!(page::check_place(&dir.path).is_err(), "{name}");
+            std::fs::remove_file(dir.path.join(name)).expect("removed");
+        }
     }
 }

@@ -11,10 +11,28 @@ use super::{Figure, Outputs, Report};
 use crate::bench::fsync::medium;
 use crate::error::{CliResult, Failure};
 use crate::out::human_size;
+use crate::own_file::OwnFile;
+
+const PAGE: &str = "README.md";
+const HEADING: &str = "# What graven does on this machine\n";
+const SHARES: Chart = Chart { file: "shares.svg", title: "Share of what QUIC and disk alone would allow" };
+const LATENCIES: Chart = Chart { file: "latencies.svg", title: "Latencies" };
+const SYNCS: Chart =
+    Chart { file: "disk.svg", title: "The disk: time to write and sync a batch of each size, with three writers" };
+
+/// Fails if a report would replace a file in `dir` that is not an earlier report's.
+pub(super) fn check_place(dir: &Path) -> CliResult {
+    claim_page(dir)?;
+    [SHARES, LATENCIES, SYNCS].iter().try_for_each(|chart| chart.claim(dir).map(drop))
+}
+
+fn claim_page(dir: &Path) -> CliResult<OwnFile> {
+    OwnFile::claim(dir.join(PAGE), |head| head.starts_with(HEADING))
+}
 
 /// Writes the page and its charts. Returns the path of the page.
 pub(super) fn write(report: &Report, figures: &[Figure], found: &Outputs, warnings: &[String]) -> CliResult<PathBuf> {
-    let mut text = format!("# What graven does on this machine\n\n{}\n", machine(report, warnings));
+    let mut text = format!("{HEADING}\n{}\n", machine(report, warnings));
     text.push_str(
         "| what (records of 256 B unless noted) | graven | limit | share of the limit | command |\n|---|---|---|---|---|\n",
     );
@@ -38,13 +56,8 @@ pub(super) fn write(report: &Report, figures: &[Figure], found: &Outputs, warnin
         let _ = write!(text, "\n![{title}]({file})\n");
     }
 
-    let page = report.output.join("README.md");
-    std::fs::write(&page, text).map_err(|error| cannot(&page, &error))?;
-    Ok(page)
-}
-
-fn cannot(file: &Path, error: &dyn std::fmt::Display) -> Failure {
-    Failure::usage(format!("cannot write {}: {error}", file.display()))
+    claim_page(&report.output)?.write(text.as_bytes())?;
+    Ok(report.output.join(PAGE))
 }
 
 fn machine(report: &Report, warnings: &[String]) -> String {
@@ -96,16 +109,27 @@ struct Chart {
     title: &'static str,
 }
 
+impl Chart {
+    fn claim(&self, dir: &Path) -> CliResult<OwnFile> {
+        OwnFile::claim(dir.join(self.file), |head| plots::is_chart(head, self.title))
+    }
+
+    /// Writes the SVG that `draw` makes from the chart's title.
+    fn write(self, dir: &Path, draw: impl FnOnce(&mut String, &str) -> plots::Drawn) -> CliResult<Chart> {
+        let mut svg = String::new();
+        draw(&mut svg, self.title).map_err(|cause| Failure::internal(format!("cannot draw {}: {cause}", self.file)))?;
+        self.claim(dir)?.write(svg.as_bytes())?;
+        Ok(self)
+    }
+}
+
 /// Draws the charts for which there are results.
 fn charts(dir: &Path, figures: &[Figure], found: &Outputs) -> CliResult<Vec<Chart>> {
     let mut drawn = Vec::new();
     let rates = figures.iter().filter(|figure| figure.row.unit.is_rate());
     let shares: Vec<_> = rates.filter_map(|figure| Some((figure.row.what, figure.share()?))).collect();
     if !shares.is_empty() {
-        let file = "shares.svg";
-        let title = "Share of what QUIC and disk alone would allow";
-        plots::shares(&dir.join(file), title, &shares).map_err(|error| cannot(&dir.join(file), &error))?;
-        drawn.push(Chart { file, title });
+        drawn.push(SHARES.write(dir, |svg, title| plots::shares(svg, title, &shares))?);
     }
 
     let mut lines: Vec<(&str, [f64; 4])> = Vec::new();
@@ -120,21 +144,15 @@ fn charts(dir: &Path, figures: &[Figure], found: &Outputs) -> CliResult<Vec<Char
         }
     }
     if !lines.is_empty() {
-        let file = "latencies.svg";
-        let title = "Latencies";
-        plots::latencies(&dir.join(file), title, &lines).map_err(|error| cannot(&dir.join(file), &error))?;
-        drawn.push(Chart { file, title });
+        drawn.push(LATENCIES.write(dir, |svg, title| plots::latencies(svg, title, &lines))?);
     }
 
     let batches = found.get(DISK).and_then(|disk| disk["raw"].as_array()).into_iter().flatten();
     let line = |row: &serde_json::Value| Some((human_size(row["batch_bytes"].as_u64()?), quantiles_ms(row)?));
     let syncs: Vec<_> = batches.filter_map(line).collect();
     if !syncs.is_empty() {
-        let file = "disk.svg";
-        let title = "The disk: time to write and sync a batch of each size, with three writers";
         let lines: Vec<_> = syncs.iter().map(|(size, points)| (size.as_str(), *points)).collect();
-        plots::latencies(&dir.join(file), title, &lines).map_err(|error| cannot(&dir.join(file), &error))?;
-        drawn.push(Chart { file, title });
+        drawn.push(SYNCS.write(dir, |svg, title| plots::latencies(svg, title, &lines))?);
     }
     Ok(drawn)
 }

@@ -1,11 +1,10 @@
 //! Draws the SVG charts of `graven bench report` with the crate plotters.
 
 use std::error::Error;
-use std::path::Path;
 
 use plotters::prelude::*;
 
-type Drawn = Result<(), Box<dyn Error>>;
+pub(super) type Drawn = Result<(), Box<dyn Error>>;
 
 const WIDTH: u32 = 960;
 /// Width in pixels of the labels left of the bar chart.
@@ -16,10 +15,15 @@ const STEP: i32 = 100;
 const FONT: (&str, i32) = ("sans-serif", 14);
 const TITLE: (&str, i32) = ("sans-serif", 18);
 
+/// Whether `svg` is the beginning of a chart with this title, as this module draws it.
+pub(super) fn is_chart(svg: &str, title: &str) -> bool {
+    svg.starts_with(&format!("<svg width=\"{WIDTH}\"")) && svg.lines().any(|line| line == title)
+}
+
 /// Draws a horizontal bar chart. Each bar is a benchmark's throughput as a fraction of the best
 /// possible throughput.
-pub(super) fn shares(file: &Path, title: &str, bars: &[(&str, f64)]) -> Drawn {
-    let root = SVGBackend::new(file, (WIDTH, 80 + 36 * bars.len() as u32)).into_drawing_area();
+pub(super) fn shares(svg: &mut String, title: &str, bars: &[(&str, f64)]) -> Drawn {
+    let root = SVGBackend::with_string(svg, (WIDTH, 80 + 36 * bars.len() as u32)).into_drawing_area();
     root.fill(&WHITE)?;
     let longest = bars.iter().map(|(_, share)| *share).fold(1.0, f64::max);
     let middles = (0..bars.len() as i32).map(|at| at * STEP + STEP / 2).collect();
@@ -52,8 +56,8 @@ pub(super) const QUANTILES: [(&str, &str); 4] =
     [("p50", "/p50_us"), ("p99", "/p99_us"), ("p99.9", "/p999_us"), ("max", "/max_us")];
 
 /// Draws one line per benchmark through its p50, p99, p99.9 and maximum latency, in milliseconds.
-pub(super) fn latencies(file: &Path, title: &str, lines: &[(&str, [f64; 4])]) -> Drawn {
-    let root = SVGBackend::new(file, (WIDTH, 420)).into_drawing_area();
+pub(super) fn latencies(svg: &mut String, title: &str, lines: &[(&str, [f64; 4])]) -> Drawn {
+    let root = SVGBackend::with_string(svg, (WIDTH, 420)).into_drawing_area();
     root.fill(&WHITE)?;
     let all = || lines.iter().flat_map(|(_, points)| *points);
     let min_ms = all().fold(f64::MAX, f64::min);

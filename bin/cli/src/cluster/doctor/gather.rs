@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -271,7 +272,7 @@ fn foreign(config: &NodeConfig, identity: &graven_wal::Identity) -> Option<Strin
 /// Measures some syncs of a small file in `dir`. Returns `None` if the file cannot be written.
 fn measure_syncs(dir: &Path) -> Option<SyncHealth> {
     let path = dir.join(format!(".graven-doctor-{}", std::process::id()));
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).open(&path).ok()?;
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).ok()?;
     let took = sync_times(&mut file);
     // A leftover file would be harmless, because the log ignores it.
     let _ = fs::remove_file(&path);

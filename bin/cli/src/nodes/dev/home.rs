@@ -4,23 +4,29 @@
 //! finished. The running `graven dev` locks `dev.lock` and lists its node processes there. The next
 //! `graven dev` can thus distinguish a node that is still stopping from a node that the user
 //! started manually.
+//!
+//! Only a valid `dev.json` proves that a directory is a development cluster's. Even then it may
+//! hold the user's files, so a clean-up removes only what the creation has made.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use graven_net::text_file;
 use graven_node::config::NodeConfig;
 use graven_node::init::{NewCluster, NewNode, Setting, restore_client_files};
-use graven_node::internals::{names_in, replace_file};
+use graven_node::internals::{create_dirs, names_in, replace_file};
+use graven_wal::owner;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::super::init;
+use super::owner_only;
 use crate::error::{CliResult, Failure};
 
 /// The options of `graven dev`. An option that is `None` takes the value of the existing cluster,
@@ -63,6 +69,7 @@ struct Holder {
 
 const RECORD_FILE: &str = "dev.json";
 const LOCK_FILE: &str = "dev.lock";
+const IGNORE_FILE: &str = ".gitignore";
 const DEFAULT_NODES: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 5470;
 /// Distance between the base ports of consecutive nodes: n1 uses 5470, n2 5480, and so on.
@@ -72,34 +79,34 @@ impl Home {
     /// Creates the cluster, or opens an existing one.
     pub(crate) fn open(request: &Request) -> CliResult<Home> {
         let dir = std::path::absolute(&request.dir).map_err(|error| cannot("use", &request.dir, &error))?;
-        let names = entries(&dir)?;
-        let exists = names.iter().any(|name| name == RECORD_FILE);
-        if !exists && names.iter().any(|name| name != LOCK_FILE && name != ".gitignore") {
-            let message =
-                format!("{} is not empty and was not made by `graven dev`; choose another with --dir", dir.display());
-            return Err(Failure::usage(message));
-        }
-
-        if !exists {
+        let Some(record) = Record::read(&dir)? else {
             // Checks ports first, so that a port in use leaves no files behind.
             let record = Record::wanted(request)?;
-            fs::create_dir_all(&dir).map_err(|error| cannot("make", &dir, &error))?;
-            let home = Home::lock(dir, record)?;
-            return home.make(request);
-        }
+            let is_new = !dir.exists();
+            create_dirs(&dir).map_err(|error| cannot("make", &dir, &error))?;
 
-        let record = Record::read(&dir)?;
+            let made = Home::lock(dir.clone(), record)?.make(request);
+            if made.is_err() && is_new {
+                let _ = fs::remove_dir(&dir);
+            }
+            return made;
+        };
+
         let mut home = Home::lock(dir, record)?;
-        if home.record.complete {
-            home.check_request(request)?;
-            home.restored = restore_client_files(&home.dir, &home.record.new_nodes()?).map_err(init::failure)?;
-            return Ok(home);
+        if !home.record.complete {
+            // An earlier `graven dev` was interrupted while it created the cluster. It makes the
+            // client's file last, and starts no node before that.
+            if !home.client_file().exists() {
+                let record = Record::wanted(request)?;
+                home.new_cluster(request)?.discard_interrupted().map_err(init::failure)?;
+                return Home { record, ..home }.make(request);
+            }
+            home.complete()?;
         }
 
-        // An earlier `graven dev` was interrupted while it created the cluster. No node has run, so
-        // there is no data to lose.
-        home.clear()?;
-        Home { record: Record::wanted(request)?, ..home }.make(request)
+        home.check_request(request)?;
+        home.restored = restore_client_files(&home.dir, &home.record.new_nodes()?).map_err(init::failure)?;
+        Ok(home)
     }
 
     /// Opens `dir` as a development cluster. The directory holds a one-node cluster that was
@@ -111,7 +118,7 @@ impl Home {
 
     fn lock(dir: PathBuf, record: Record) -> CliResult<Home> {
         let path = dir.join(LOCK_FILE);
-        let open = graven_wal::owner::open_or_create(&path, fs::OpenOptions::new().read(true).write(true));
+        let open = owner::open_or_create(&path, File::options().read(true).write(true).mode(0o644));
         let mut lock = open.map_err(|error| cannot("open", &path, &error))?;
         let taken = flock(&lock, FlockOperation::NonBlockingLockExclusive);
         let mut text = String::new();
@@ -145,48 +152,42 @@ impl Home {
     }
 
     fn make(mut self, request: &Request) -> CliResult<Home> {
-        self.record.complete = false;
-        let made = self.make_files(request);
-        if let Err(failure) = made {
-            // Remove all files if the cluster could not be created, for example because of an
-            // invalid --set.
-            let _ = self.clear();
-            for name in [RECORD_FILE, LOCK_FILE, ".gitignore"] {
+        let cluster = self.new_cluster(request)?;
+        if let Err(failure) = self.record.write(&self.dir).and_then(|()| cluster.create().map_err(init::failure)) {
+            // Leave no files if the cluster cannot be created, for example because of an invalid
+            // --set.
+            let _ = cluster.discard_interrupted();
+            for name in [RECORD_FILE, LOCK_FILE] {
                 let _ = fs::remove_file(self.dir.join(name));
             }
-            let _ = fs::remove_dir(&self.dir);
             return Err(failure);
         }
+
+        self.complete()?;
         Ok(self)
     }
 
-    fn make_files(&mut self, request: &Request) -> CliResult {
-        let ignore = self.dir.join(".gitignore");
-        fs::write(&ignore, "*\n").map_err(|error| cannot("write", &ignore, &error))?;
-        self.record.write(&self.dir)?;
-
-        let nodes = self.record.new_nodes()?;
+    fn new_cluster(&self, request: &Request) -> CliResult<NewCluster> {
         // Turns off TLS on the HTTP port, so that a newcomer's requests need no certificate. The
-        // user's --set values are added after this default and override the default.
+        // user's --set values come later, and so override these defaults.
         let mut settings = vec![Setting { key: "http.plain".to_owned(), value: true.into() }];
+        settings.extend(owner_only::setting());
         settings.extend(request.settings.iter().cloned());
-        let cluster = NewCluster { dir: self.dir.clone(), nodes, settings };
-        cluster.create().map_err(init::failure)?;
+        Ok(NewCluster { dir: self.dir.clone(), nodes: self.record.new_nodes()?, settings })
+    }
+
+    /// Hides the cluster's files from git, unless the user has rules there, and records that they
+    /// are complete.
+    fn complete(&mut self) -> CliResult {
+        let path = self.dir.join(IGNORE_FILE);
+        let created = owner::create_new(&path, File::options().write(true).mode(0o644));
+        match created.and_then(|mut file| file.write_all(b"*\n")) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(cannot("write", &path, &error)),
+            _ => {}
+        }
 
         self.record.complete = true;
         self.record.write(&self.dir)
-    }
-
-    fn clear(&self) -> CliResult {
-        for name in entries(&self.dir)? {
-            if [RECORD_FILE, LOCK_FILE, ".gitignore"].contains(&name.as_str()) {
-                continue;
-            }
-            let path = self.dir.join(&name);
-            let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-            removed.map_err(|error| cannot("remove", &path, &error))?;
-        }
-        Ok(())
     }
 
     fn check_request(&self, request: &Request) -> CliResult {
@@ -296,27 +297,36 @@ impl Record {
         Ok(record)
     }
 
-    fn read(dir: &Path) -> CliResult<Record> {
-        let path = dir.join(RECORD_FILE);
-        let text = fs::read_to_string(&path).map_err(|error| cannot("read", &path, &error))?;
-        // A power failure may have left `dev.json` empty. That happens only before any node is
-        // created, so the cluster counts as incomplete.
-        if text.trim().is_empty() {
-            return Ok(Record { version: 1, nodes: DEFAULT_NODES, base_port: DEFAULT_BASE_PORT, complete: false });
+    /// The record of the cluster in `dir`, or `None` if a new cluster may be created there. Fails
+    /// if the directory has other files.
+    fn read(dir: &Path) -> CliResult<Option<Record>> {
+        let foreign = |why: &str| {
+            let dir = dir.display();
+            Failure::usage(format!(
+                "{dir} is not empty and was not made by `graven dev`{why}; choose another with --dir"
+            ))
+        };
+        let names = entries(dir)?;
+        if !names.iter().any(|name| name == RECORD_FILE) {
+            let is_unused = names.iter().all(|name| name == IGNORE_FILE || (name == LOCK_FILE && has_own_lock(dir)));
+            return if is_unused { Ok(None) } else { Err(foreign("")) };
         }
 
-        let wrong = |why: String| Failure::config(format!("{}: {why}; choose another --dir", path.display()));
-        let record: Record = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
+        let path = dir.join(RECORD_FILE);
+        let bytes = fs::read(&path).map_err(|error| cannot("read", &path, &error))?;
+        let record: Record =
+            serde_json::from_slice(&bytes).map_err(|error| foreign(&format!(" ({RECORD_FILE}: {error})")))?;
         if record.version != 1 {
-            return Err(wrong(format!("made by a graven with version {} of this file", record.version)));
+            let why = format!("made by a graven with version {} of this file", record.version);
+            return Err(Failure::config(format!("{}: {why}; choose another --dir", path.display())));
         }
-        Ok(record)
+        Ok(Some(record))
     }
 
     fn write(&self, dir: &Path) -> CliResult {
         let path = dir.join(RECORD_FILE);
         let text = serde_json::to_string(self).map_err(|error| Failure::internal(error.to_string()))?;
-        replace_file(&path, text.as_bytes(), 0o666).map_err(|error| cannot("write", &path, &error))
+        replace_file(&path, text.as_bytes(), 0o644).map_err(|error| cannot("write", &path, &error))
     }
 
     fn new_nodes(&self) -> CliResult<Vec<NewNode>> {
@@ -371,6 +381,13 @@ const PORT_ATTEMPTS: u32 = 20;
 /// The name of the node with this zero-based index: `n1` for 0.
 pub(crate) fn node_name(index: u16) -> String {
     format!("n{}", index + 1)
+}
+
+/// Whether the lock file in `dir` is that of a `graven dev` that had only just begun.
+fn has_own_lock(dir: &Path) -> bool {
+    let path = dir.join(LOCK_FILE);
+    let is_own = |bytes: Vec<u8>| bytes.is_empty() || serde_json::from_slice::<Holder>(&bytes).is_ok();
+    fs::symlink_metadata(&path).is_ok_and(|found| found.is_file()) && fs::read(&path).is_ok_and(is_own)
 }
 
 fn entries(dir: &Path) -> CliResult<Vec<String>> {

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -26,7 +27,7 @@ impl RotatingLog {
     }
 
     fn with_limit(path: &Path, limit: u64) -> io::Result<RotatingLog> {
-        let file = graven_wal::owner::open_or_create(path, fs::OpenOptions::new().append(true))?;
+        let file = graven_wal::owner::open_or_create(path, fs::OpenOptions::new().append(true).mode(0o644))?;
         let written = file.metadata()?.len();
         Ok(RotatingLog { path: path.to_owned(), file, written, limit })
     }

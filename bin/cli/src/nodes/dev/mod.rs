@@ -4,9 +4,10 @@
 mod cluster;
 mod home;
 mod log;
+mod owner_only;
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 pub(crate) use cluster::Cluster;
@@ -17,13 +18,13 @@ use serde_json::json;
 
 use crate::Global;
 use crate::context::{self, Signals, quoted};
-use crate::error::{CliResult, Failure};
+use crate::error::CliResult;
 use crate::out::{self, note};
 
 /// Create and run a cluster on this machine, for development
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example: graven dev --nodes 5 --set raft.election_ms=300\n\nNode K listens on 127.0.0.1: on UDP port base+10(K-1) for peers, on the next one for clients, on the two TCP ports after that for HTTP and Kafka. Its log is DIR/nK/graven.log.\n\nA second start in the same directory continues the cluster with its ports and data. Ctrl-C stops all nodes."
+    after_help = "Example: graven dev --nodes 5 --set raft.election_ms=300\n\nNode K listens on 127.0.0.1: on UDP port base+10(K-1) for peers, on the next one for clients, on the two TCP ports after that for HTTP and Kafka. Its log is DIR/nK/graven.log. On Linux, HTTP and Kafka serve only you and root, unless you add --set limits.plain_owner_only=false.\n\nA second start in the same directory continues the cluster with its ports and data. Ctrl-C stops all nodes."
 )]
 pub(crate) struct Dev {
     /// The cluster's directory
@@ -66,9 +67,12 @@ async fn dev(request: &Request, global: &Global) -> CliResult {
         note(global, format_args!("created the missing client files again: {}", home.client_file().display()));
     }
 
+    owner_only::add_missing_setting(&home, global)?;
+    warn_of_other_cluster(&home);
+
     let mut cluster = Cluster::start(home).await?;
     let ended = tokio::select! {
-        ended = serve(&mut cluster, request, global) => Some(ended),
+        ended = serve(&mut cluster, global) => Some(ended),
         () = signals.recv() => None,
     };
 
@@ -80,16 +84,19 @@ async fn dev(request: &Request, global: &Global) -> CliResult {
         }
     }
 
-    match ended {
-        // A signal is the normal way to end `graven dev`. It is also not an error if stdout was
-        // closed before `ready` could be printed.
-        None | Some(Err(Failure::StdoutClosed)) => Ok(()),
-        Some(result) => result,
+    // A signal is the normal way to end `graven dev`.
+    ended.unwrap_or(Ok(()))
+}
+
+fn warn_of_other_cluster(home: &Home) {
+    let Some(other) = std::env::var_os("GRAVEN_CLIENT").filter(|file| !file.is_empty()) else { return };
+    if std::fs::canonicalize(&other).is_ok_and(|other| other != home.client_file()) {
+        out::warn(format_args!("commands without --client reach the cluster of $GRAVEN_CLIENT, {}", other.display()));
     }
 }
 
 /// Waits until the cluster is ready, then reports each node that exits. Returns only on an error.
-async fn serve(cluster: &mut Cluster, request: &Request, global: &Global) -> CliResult {
+async fn serve(cluster: &mut Cluster, global: &Global) -> CliResult {
     cluster.wait_ready().await?;
     let leader = cluster.leader().await?;
 
@@ -100,7 +107,7 @@ async fn serve(cluster: &mut Cluster, request: &Request, global: &Global) -> Cli
         format!("ready: {nodes} nodes, leader {leader}, client {client}\n")
     })?;
     if !global.quiet {
-        let _ = std::io::stderr().write_all(first_commands(request, cluster.home()).as_bytes());
+        let _ = std::io::stderr().write_all(first_commands(cluster.home()).as_bytes());
     }
 
     loop {
@@ -118,12 +125,9 @@ async fn serve(cluster: &mut Cluster, request: &Request, global: &Global) -> Cli
 
 /// The hints printed once the cluster is ready: commands to try in a second terminal, and the URL
 /// of the first node's status page.
-fn first_commands(request: &Request, home: &Home) -> String {
-    let option = if request.dir == Path::new(DEFAULT_DIR) {
-        String::new()
-    } else {
-        format!(" --client {}", quoted(&home.client_file()))
-    };
+fn first_commands(home: &Home) -> String {
+    // The second terminal's directory or `$GRAVEN_CLIENT` could lead to another cluster.
+    let option = format!(" --client {}", quoted(&home.client_file()));
     let kafka = home.kafka_port(0).map(|port| format!("  kcat -b localhost:{port} -L\n")).unwrap_or_default();
     let page = home.http_port(0).map(|port| format!("  http://localhost:{port}/\n")).unwrap_or_default();
     format!(

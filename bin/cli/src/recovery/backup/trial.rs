@@ -36,8 +36,11 @@ pub(crate) fn run(backup: &Backup, replayed: ReplayedState, global: &Global) -> 
     let node = NewNode::at("n1", &format!("127.0.0.1:{base_port}")).map_err(Failure::internal)?;
     let settings = vec![Setting { key: "wal.segment_bytes".to_owned(), value: SEGMENT_BYTES.into() }];
     let cluster = NewCluster { dir: scratch.path.clone(), nodes: vec![node], settings };
+    // Other users of this host can reach the node's ports, perhaps with a token that was revoked.
+    let mut prefix = Prefix::whole(backup, replayed);
+    prefix.state.void_tokens();
     Restoration::prepare(cluster)
-        .and_then(|restoration| restoration.restore_prefix(backup, Prefix::whole(backup, replayed), |_| {}))
+        .and_then(|restoration| restoration.restore_prefix(backup, prefix, |_| {}))
         .map_err(restore::failure)?;
 
     let home = Home::of_one_node(&scratch.path, base_port)?;

@@ -20,13 +20,13 @@ use graven_node::certificate::advertised;
 use graven_node::config::{NodeConfig, split_address};
 use graven_node::init::{NewNode, node_validity};
 use graven_node::internals::{ADVERTISED, replace_users_file};
-use graven_wal::owner::Owner;
+use graven_wal::owner::{self, Owner};
 use graven_wal::{RealDisk, inspect};
 use serde_json::json;
 
 use crate::client_file::endpoints_line;
 use crate::cluster::status::text_of;
-use crate::error::{CliResult, Failure};
+use crate::error::{CliResult, Failure, Outcome};
 use crate::nodes::init;
 use crate::{Global, context, out};
 
@@ -295,7 +295,8 @@ impl Cluster {
             None => ("request", requests::write_request(&holder, &certificate)?),
         };
         let text = client_toml(&endpoints);
-        let written = fs::write(home.join("ca.crt"), signer.trusted_pem()).and_then(|()| fs::write(&file, text));
+        let written = owner::write(&home.join("ca.crt"), signer.trusted_pem().as_bytes())
+            .and_then(|()| owner::write(&file, text.as_bytes()));
         written.map_err(|error| Failure::usage(format!("cannot write into {shown}: {error}")))?;
         if let Some(owner) = Owner::of(&self.dir) {
             owner.give_tree(&home);
@@ -463,7 +464,15 @@ async fn add_token(name: &str, role: Role, scope: Option<Scope>, global: &Global
         Some(scope) => client.add_restricted_token(name, role, scope).await?,
         None => client.add_token(name, role).await?,
     };
-    out::print_result(global, &json!({"name": name, "role": role.as_str(), "token": token}), || format!("{token}\n"))
+
+    let mut out = out::Out::stdout()?;
+    let value = json!({"name": name, "role": role.as_str(), "token": token});
+    let printed = if global.json { out.json(&value) } else { out.line(&token) };
+    printed.map_err(|_| {
+        let next = format!("run `graven certs token revoke {name}`, and create it again");
+        Failure::internal(format!("the token exists, but cannot be written to stdout; {next}"))
+            .with_outcome(Outcome::Unknown)
+    })
 }
 
 async fn revoke_token(name: &str, global: &Global) -> CliResult {
