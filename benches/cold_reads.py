@@ -211,7 +211,7 @@ class Bench:
     def appends(self) -> None:
         def measure() -> Any:
             seconds = f"--seconds={self.options.seconds}"
-            return json.loads(self.run("bench", "append", "--json", "--rate=500", "--batch=1", seconds))
+            return json.loads(self.run("bench", "append", "--live", "--json", "--rate=500", "--batch=1", seconds))
 
         os.sync()
         alone, beside = [], []

@@ -80,7 +80,8 @@ def load_on_two_nodes(bench: Bench, rate: int) -> Iterator[None]:
         os.kill(cluster.pids[2], signal.SIGSTOP)
         cluster.running.callback(os.kill, cluster.pids[2], signal.SIGCONT)
 
-        load = f"bench append --json --batch {CATCH_UP_BATCH} --rate {rate // CATCH_UP_BATCH} --seconds {PATIENCE_S}"
+        calls = f"--batch {CATCH_UP_BATCH} --rate {rate // CATCH_UP_BATCH}"
+        load = f"bench append --live --json {calls} --seconds {PATIENCE_S}"
         with started(cluster.command(load)) as appending:
             cluster.run(f"read --node n1 --follow --count {rate} --format none")
             yield

@@ -117,7 +117,7 @@ def append_while_archiving(bench: Bench, cluster: Cluster, figures: Figures) -> 
     load = f"{callers(64, 4)} --cold --seconds"
     before = cluster.measure(f"{load} {bench.size(3)}")
     cluster.wait_until_idle()
-    with started(cluster.command(f"bench {load} 3600 --json")) as appending:
+    with started(cluster.command(f"bench {load} 3600 --live --json")) as appending:
         cluster.run("archive now")
         appending.send_signal(signal.SIGINT)
         meanwhile = checked(finish(appending))

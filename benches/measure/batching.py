@@ -28,7 +28,7 @@ def names(path: str) -> list[str]:
 def measure_loads(figures: Figures, path: str, run: Callable[[str], str]) -> None:
     for batch, in_flight in LOADS:
         load = f"--clients 1 --connections 1 --batch {batch} --in-flight {in_flight}"
-        found = checked(run(f"bench append --json --seconds 1 {load}"))
+        found = checked(run(f"bench append --live --json --seconds 1 {load}"))
 
         figures.add(f"{path} {batch} {in_flight} rate", found["records_per_second"])
         figures.add(f"{path} {batch} {in_flight} p99", found["p99_us"] / 1000)

@@ -198,7 +198,7 @@ class Cluster:
         return time.monotonic() - begun
 
     def measure(self, arguments: str) -> Any:
-        return checked(self.run(f"bench {arguments} --json"))
+        return checked(self.run(f"bench {arguments} --live --json"))
 
     def wait_until_idle(self) -> None:
         """A node prepares segments after its start and after a load, which must not count for the next phase."""

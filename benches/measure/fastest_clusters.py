@@ -178,7 +178,7 @@ class Daemons(Graven):
             return self.timed(self.processes[3], f"timed append {load.in_flight} {load.size} {milliseconds}")
 
         pipelined = f"--clients 1 --connections 1 --in-flight {load.in_flight} --batch 1 --size {load.size}"
-        arguments = f"bench append -q --json {pipelined} --seconds {max(milliseconds // 1000, 1)}"
+        arguments = f"bench append --live -q --json {pipelined} --seconds {max(milliseconds // 1000, 1)}"
         found = checked(output([*self.command, *arguments.split()]))
         return Result(found["records_per_second"], found["p50_us"], found["p99_us"], cpu_us_of(found))
 

@@ -81,7 +81,7 @@ class Nodes:
     def append(self, load: str) -> list[ThreadTimes]:
         before = [thread_seconds(pid) for pid in self.pids]
         # Without a warm-up, whose records would not be counted.
-        arguments = f"bench append --json --cold --seconds {self.bench.size(2)} {load}"
+        arguments = f"bench append --live --json --cold --seconds {self.bench.size(2)} {load}"
         found = checked(self.host.run(*self.client, *arguments.split()))
         if found["elections"] or not found["records"]:
             raise Failed("n1 did not lead all the time")

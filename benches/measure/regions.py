@@ -27,7 +27,7 @@ from spread import Cluster, wait_for
 
 MEGABITS = 100
 ROUND_TRIPS_MS = (20, 80)
-BULK = "bench append --json --clients 1 --connections 1 --in-flight 32 --size 1000 --batch 128"
+BULK = "bench append --live --json --clients 1 --connections 1 --in-flight 32 --size 1000 --batch 128"
 ROWS = {
     "latency": "one caller, p50 in round trips",
     "pipelined": "pipelined appends",
@@ -60,7 +60,7 @@ class Graven:
         self.cluster.lead("n1")
 
     def latency_ms(self, seconds: int) -> float:
-        load = f"bench append --json --clients 1 --in-flight 1 --batch 1 --seconds {seconds}"
+        load = f"bench append --live --json --clients 1 --in-flight 1 --batch 1 --seconds {seconds}"
         return float(checked(self.cluster.run(load))["p50_us"]) / 1e3
 
     def bytes_per_second(self, seconds: int) -> float:
@@ -71,7 +71,7 @@ class Graven:
         cluster.client.run(*cluster.command("certs client second --role admin --dir"), cluster.home)
         file = cluster.home / "client-second/client.toml"
 
-        load = "bench append -q --clients 1 --batch 1 --rate 2 --seconds 600"
+        load = "bench append --live -q --clients 1 --batch 1 --rate 2 --seconds 600"
         return cluster.client.start(cluster.program, "--client", file, *load.split())
 
     def catch_up_seconds(self, megabytes: int) -> float:

@@ -143,7 +143,7 @@ def graven_in_zones(bench: Bench, site: Site) -> Iterator[Cluster]:
 
 def appends(cluster: Cluster, load: str, seconds: int) -> dict[str, float]:
     """The rate, p50 and p99 of a load, under the names that `nats_pipeline.py steady` gives them."""
-    found = checked(cluster.run(f"bench append --json --seconds {seconds} {load}"))
+    found = checked(cluster.run(f"bench append --live --json --seconds {seconds} {load}"))
     return {"rate": found["records_per_second"], "p50": found["p50_us"] / 1e3, "p99": found["p99_us"] / 1e3}
 
 
@@ -294,7 +294,7 @@ class OneHost:
         """Runs one or two loads at the same time, each as another client."""
         running = []
         for client, load in zip((self.first, self.second), loads, strict=False):
-            arguments = f"bench append --json --seconds {self.seconds} {load}".split()
+            arguments = f"bench append --live --json --seconds {self.seconds} {load}".split()
             running.append(self.host.start(self.program, "--client", client, *arguments, stdout=subprocess.PIPE))
 
         printed = [process.communicate()[0] for process in running]

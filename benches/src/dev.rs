@@ -84,7 +84,7 @@ impl Dev {
     #[must_use]
     pub fn warm_appends(&self, callers: usize, seconds: u64) -> Command {
         let mut command = self.command();
-        command.args(["bench", "append", "--in-flight", "1", "--batch", "1", "--size", "256"]);
+        command.args(["bench", "append", "--live", "--in-flight", "1", "--batch", "1", "--size", "256"]);
         command.args(["--clients", &callers.to_string(), "--connections", &callers.to_string()]);
         command.args(["--seconds", &seconds.to_string()]);
         command

@@ -34,7 +34,7 @@ def operations(cluster: Cluster, round_trip_ms: int, nodes: int) -> None:
     use_http_and_kafka(cluster, follower)
     assert cluster.term() <= term + 1, f"the term rose from {term} to {cluster.term()}"
 
-    load = "bench append --clients 1 --in-flight 128 --batch 1 --rate 20 --seconds 600"
+    load = "bench append --live --clients 1 --in-flight 128 --batch 1 --rate 20 --seconds 600"
     appender = cluster.client.start(*cluster.command(load), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     cluster.run(f"member replace {dead} new --address {cluster.address('new')}")
     cluster.run("transfer new")
@@ -181,7 +181,7 @@ def beside_tcp(cluster: Cluster, round_trip_ms: int, least_share: float) -> None
     cluster.start(*cluster.hosts)
     cluster.lead("n1")
 
-    load = "bench append --clients 1 --connections 1 --in-flight 32 --size 1000 --batch 32 --seconds 600"
+    load = "bench append --live --clients 1 --connections 1 --in-flight 32 --size 1000 --batch 32 --seconds 600"
     appender = leader.start(*cluster.command(load), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
     def await_traffic(megabytes: int) -> int:
@@ -219,7 +219,8 @@ def lossy_links(cluster: Cluster, seconds: int) -> None:
     cluster.run("append", "first\n")
 
     term = cluster.term()
-    figures = cluster.run(f"bench append --json --clients 1 --in-flight 64 --batch 1 --rate 20 --seconds {seconds}")
+    load = f"--clients 1 --in-flight 64 --batch 1 --rate 20 --seconds {seconds}"
+    figures = cluster.run(f"bench append --live --json {load}")
     elections = cluster.term() - term
     print(f"{elections} elections in {seconds} s")
     assert elections <= 1 and not json.loads(figures)["errors"], figures

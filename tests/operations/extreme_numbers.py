@@ -280,7 +280,9 @@ ARGUMENTS = {
     "restore": ["backup --dir NEW --node n1=127.0.0.1:1"],
     "bench (failover|catch-up)": [""],
     "bench fsync": ["--seconds=0.01 --dir=small"],
-    "bench (append|http|read|floor)": ["--seconds=1"],
+    "bench (append|http|read)": ["--live --seconds=1"],
+    "bench (lock|stream)": ["--live --seconds=0.01"],
+    "bench floor": ["--seconds=1"],
     "bench .*": ["--seconds=0.01"],
     ".*": [""],
 }

@@ -84,7 +84,8 @@ fn noise() {
 /// Shows whether the clients are spread over the threads that serve them.
 fn client_threads() {
     let dev = Dev::start(1, &["limits.port_threads=4"]);
-    dev.run(&["bench", "append", "--clients", "8", "--rate", "500", "--batch", "1", "--seconds", "1"]).expect(0);
+    dev.run(&["bench", "append", "--live", "--clients", "8", "--rate", "500", "--batch", "1", "--seconds", "1"])
+        .expect(0);
 
     let pid = dev.node_pid("n1").expect("the node runs");
     for name in ["graven-clients", "graven-tls"] {

@@ -32,7 +32,7 @@ struct Slice {
 /// so a stall shows in all later calls.
 fn append(client: &Path, seconds: u64) -> Slice {
     let mut command = graven();
-    command.arg("--client").arg(client).args(["--json", "bench", "append", "--rate", "1000", "--batch", "1"]);
+    command.arg("--client").arg(client).args(["--json", "bench", "append", "--live", "--rate", "1000", "--batch", "1"]);
     command.args(["--clients", "4", "--in-flight", "64", "--seconds", &seconds.to_string()]);
     let said = finish(&mut command, b"").expect(0).text();
     let said: Value = serde_json::from_str(&said).expect("JSON");
@@ -50,7 +50,7 @@ fn append(client: &Path, seconds: u64) -> Slice {
 /// entries and in its allocator.
 fn warm_up(client: &Path, seconds: u64) {
     let mut command = graven();
-    command.arg("--client").arg(client).args(["bench", "append", "--seconds", &seconds.to_string()]);
+    command.arg("--client").arg(client).args(["bench", "append", "--live", "--seconds", &seconds.to_string()]);
     finish(&mut command, b"").expect(0);
     append(client, seconds);
 }

@@ -35,7 +35,7 @@ fn http_never_reports_more_than_its_rate_after_a_stall_in_the_warm_up() {
     let node = dev.node_pid("n1").expect("the node runs");
 
     let done = thread::scope(|scope| {
-        let args = ["bench", "http", "--rate", "100", "--batch", "1", "--seconds", "2", "--json"];
+        let args = ["bench", "http", "--live", "--rate", "100", "--batch", "1", "--seconds", "2", "--json"];
         let dev = &dev;
         let bench = scope.spawn(move || dev.run(&args));
 
@@ -59,7 +59,8 @@ fn read_does_not_report_a_rate_that_a_stall_delayed() {
 
     let done = thread::scope(|scope| {
         let dev = &dev;
-        let bench = scope.spawn(move || dev.run(&["bench", "read", "--rate", "100", "--seconds", "1", "--json"]));
+        let bench =
+            scope.spawn(move || dev.run(&["bench", "read", "--live", "--rate", "100", "--seconds", "1", "--json"]));
 
         dev.run(&["read", "--follow", "--count", "1"]).expect(0);
         signal(node, Signal::STOP);
@@ -80,7 +81,7 @@ fn http_ends_on_time_at_any_rate() {
     let dev = Dev::start(1, &[]);
 
     for (rate, connections) in [("1", "200"), ("4000000000", "2")] {
-        dev.run(&["bench", "http", "--rate", rate, "--connections", connections, "--seconds", "1"]).expect(0);
+        dev.run(&["bench", "http", "--live", "--rate", rate, "--connections", connections, "--seconds", "1"]).expect(0);
     }
 }
 

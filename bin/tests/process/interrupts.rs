@@ -17,15 +17,15 @@ const COMMANDS: [&str; 13] = [
     "read --follow",
     "status --watch",
     "snapshot get total",
-    "snapshot put total --offset 0 /dev/null",
+    "snapshot put total --offset 0 --allow-empty /dev/null",
     "elect e --observe",
     "elect e value -- true",
     "lock l -- true",
     "key put k value -- true",
-    "bench append",
-    "bench read",
-    "bench lock",
-    "bench stream",
+    "bench append --live",
+    "bench read --live",
+    "bench lock --live",
+    "bench stream --live",
 ];
 
 /// A running command. Dropping it kills the process.

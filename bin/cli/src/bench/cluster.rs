@@ -8,22 +8,29 @@ use graven_net::client::{Client, ClientConfig};
 use graven_protocol::NodeStats;
 use serde_json::{Value, json};
 
-use crate::error::CliResult;
+use crate::error::{CliResult, Failure};
 use crate::nodes::dev::{Cluster, Home, Request, free_base_port};
 use crate::scratch::Scratch;
 use crate::{Global, context};
 
-/// The option that selects which cluster a benchmark measures.
+/// The options that select which cluster a benchmark measures.
 #[derive(Debug, Clone, Args)]
 pub(super) struct Target {
-    /// Measure a temporary cluster instead of the one that clients find
+    /// Measure a temporary cluster
     #[arg(long)]
     dev: bool,
+    /// Measure the cluster that clients find; the benchmark's records stay in it
+    #[arg(long, conflicts_with = "dev")]
+    live: bool,
 }
 
 impl Target {
-    /// Runs `work` against a temporary cluster with `--dev`, otherwise against the configured
-    /// cluster.
+    /// The target of a run that writes nothing, and so may use the configured cluster by default.
+    pub(super) fn for_reading(&self) -> Target {
+        Target { dev: self.dev, live: !self.dev }
+    }
+
+    /// Runs `work` against the selected cluster. Fails if none is selected.
     pub(super) async fn run<T>(
         &self,
         global: &Global,
@@ -31,8 +38,13 @@ impl Target {
     ) -> CliResult<T> {
         if self.dev {
             on_temporary_cluster(global, async |config, _| work(config).await).await
-        } else {
+        } else if self.live {
             work(context::client_config(global)?).await
+        } else {
+            Err(Failure::usage(
+                "this benchmark writes records that stay in the log; add --dev to measure a temporary cluster, or \
+                 --live to write into the cluster that clients find",
+            ))
         }
     }
 }

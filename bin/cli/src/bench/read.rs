@@ -65,7 +65,8 @@ impl Read {
         }
         context::block_on_load(global, self.connections(), async {
             let mut signals = Signals::install_with_hangup()?;
-            let measured = self.target.run(global, async |config| signals.interrupt(self.measure(config)).await);
+            let target = if self.records == 0 { self.target.for_reading() } else { self.target.clone() };
+            let measured = target.run(global, async |config| signals.interrupt(self.measure(config)).await);
             let figures = measured.await?;
             out::print_result(global, &figures, || self.text(&figures))
         })
