@@ -16,8 +16,8 @@ pub(crate) type CliResult<T = ()> = Result<T, Failure>;
 /// Why a command ends early.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The program that reads stdout has closed the pipe, as in `graven read | head`. This is not
-    /// an error.
+    /// The program that reads stdout has closed the pipe, as in `graven read | head`. This is no
+    /// error, so only a command whose output is its whole work may end with it.
     StdoutClosed,
     Error(Box<CliError>),
 }
@@ -77,6 +77,11 @@ impl Failure {
     /// A signal ended the command before its work was done.
     pub(crate) fn interrupted() -> Failure {
         Failure::new(ErrorCode::Unavailable, "interrupted")
+    }
+
+    /// The reader of stdout has gone, and work besides the output is left undone.
+    pub(crate) fn cut_off(consequence: impl fmt::Display) -> Failure {
+        Failure::internal(format!("stdout was closed, so {consequence}"))
     }
 
     /// Adds a field to the error's `details`, which `--json` prints.

@@ -6,7 +6,8 @@
 //!
 //! The standard library's handle searches all output for newlines. `graven read` writes millions of
 //! records a second, so [`Out`] writes to the file descriptor directly. If the reader of stdout has
-//! closed the pipe, the command ends silently.
+//! closed the pipe, [`Out`] returns [`Failure::StdoutClosed`]. The `print` functions go on instead,
+//! so that a command still does its work, and its exit status still tells its result.
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
@@ -156,7 +157,15 @@ pub(crate) async fn closed(watch: Option<&ClosedWatch>) {
 
 /// Prints `text` at once, for commands with little output.
 pub(crate) fn print(text: &str) -> CliResult {
-    Out::stdout()?.text(text)
+    despite_closed(Out::stdout()?.text(text))
+}
+
+/// Lets a command go on after the reader of stdout has gone.
+pub(crate) fn despite_closed(printed: CliResult) -> CliResult {
+    match printed {
+        Err(Failure::StdoutClosed) => Ok(()),
+        printed => printed,
+    }
 }
 
 /// Escapes characters that could garble a terminal: control characters and Unicode direction marks.
@@ -203,7 +212,7 @@ fn escaped(
 }
 
 pub(crate) fn print_json(value: &impl Serialize) -> CliResult {
-    Out::stdout()?.json(value)
+    despite_closed(Out::stdout()?.json(value))
 }
 
 /// Prints the result of a command: `value` with `--json`, otherwise `text`.

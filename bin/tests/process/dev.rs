@@ -47,7 +47,7 @@ fn a_follow_ends_well_by_a_signal_and_by_a_closed_pipe() {
     drop(idle.stdout.take());
     assert_eq!(wait_for_exit(&mut idle, PATIENCE).code(), Some(0), "an idle follow sees its reader go");
 
-    let long_lived = [&["status", "--watch"][..], &["append", "--acks"], &["read", "--follow", "--from", "end"]];
+    let long_lived = [&["status", "--watch"][..], &["read", "--follow", "--from", "end"]];
     for args in long_lived {
         let mut command = dev.command(args);
         let mut child =

@@ -18,6 +18,7 @@ mod kafka;
 mod leftovers;
 mod library;
 mod member;
+mod only_named;
 mod operations_page;
 mod readme;
 mod snapshot;

@@ -52,7 +52,7 @@ impl Status {
                 None => Vec::new(),
             };
             cursors.truncate(CURSORS_SHOWN);
-            show(&mut Out::stdout()?, &status, &cursors, global)?;
+            out::despite_closed(show(&mut Out::stdout()?, &status, &cursors, global))?;
             Ok(match status.leader {
                 Some(_) => ExitCode::SUCCESS,
                 None => ErrorCode::Unavailable.exit_code().into(),

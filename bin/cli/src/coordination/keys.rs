@@ -42,7 +42,7 @@ enum Action {
         #[arg(long = "if", value_name = "REVISION")]
         revision: Option<u64>,
         /// With a command: how long the key stays when this host cannot reach the cluster any more
-        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_ttl)]
+        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_ttl, requires = "command")]
         ttl: Duration,
         /// Keep the key only while this command runs
         #[arg(last = true)]
@@ -99,16 +99,24 @@ enum Action {
 }
 
 impl Key {
+    pub(crate) fn program(&self) -> &[OsString] {
+        match &self.action {
+            Action::Put { command, .. } => guard::without_escape(command),
+            _ => &[],
+        }
+    }
+
     pub(crate) fn run(&self, global: &Global) -> CliResult<ExitCode> {
-        if let Action::Put { key, value, revision, ttl, command } = &self.action
-            && let command = guard::without_escape(command)
+        let command = self.program();
+        if let Action::Put { key, value, revision, ttl, .. } = &self.action
             && !command.is_empty()
         {
             guard::check_program(command)?;
+            let value = value_of(value)?;
             return context::with_client(global, async |client| {
                 let mut signals = Signals::install()?;
                 let session = signals.interrupt(async { Ok(client.session(*ttl).await?) }).await?;
-                let put = async { Ok(session.put(key, value.clone(), condition(*revision)).await?) };
+                let put = async { Ok(session.put(key, value, condition(*revision)).await?) };
                 let ended = match signals.interrupt(put).await {
                     Ok(_) => guard::run(global, &session, *ttl, None, command, &mut signals).await,
                     Err(failure) => Err(failure),
@@ -123,7 +131,7 @@ impl Key {
     fn run_action(&self, global: &Global) -> CliResult {
         match &self.action {
             Action::Put { key, value, revision, .. } => {
-                let value = if value == "-" { read_stdin()? } else { value.clone().into_bytes() };
+                let value = value_of(value)?;
                 context::with_client(global, async |client| {
                     let revision = client.put(key, value, condition(*revision)).await?;
                     let done = json!({"key": key, "revision": revision});
@@ -224,7 +232,12 @@ pub(crate) fn read_changes(file: &Path, limit: usize) -> CliResult<Vec<u8>> {
     Ok(lines)
 }
 
-fn read_stdin() -> CliResult<Vec<u8>> {
+/// The value that an argument stands for: the argument itself, or stdin for `-`.
+fn value_of(argument: &str) -> CliResult<Vec<u8>> {
+    if argument != "-" {
+        return Ok(argument.into());
+    }
+
     let mut value = Vec::new();
     let read = std::io::stdin().lock().take(VALUE_BYTES_READ).read_to_end(&mut value);
     read.map_err(|cause| Failure::new(ErrorCode::Usage, format!("the value cannot be read from stdin: {cause}")))?;

@@ -63,6 +63,10 @@ struct HoldOptions {
 }
 
 impl Lock {
+    pub(crate) fn program(&self) -> &[OsString] {
+        guard::without_escape(&self.options.command)
+    }
+
     pub(crate) fn run(&self, global: &Global) -> CliResult<ExitCode> {
         if self.name == "list" && self.options.command.is_empty() {
             return list(global, LockKind::Lock).map(Termination::report);
@@ -74,6 +78,10 @@ impl Lock {
 }
 
 impl Elect {
+    pub(crate) fn program(&self) -> &[OsString] {
+        guard::without_escape(&self.options.command)
+    }
+
     pub(crate) fn run(&self, global: &Global) -> CliResult<ExitCode> {
         if self.observe {
             return context::with_client(global, async |client| observe(global, &client, &self.name).await)
@@ -97,7 +105,7 @@ impl HoldOptions {
     fn run(&self, global: &Global, kind: LockKind, name: &str, value: &str) -> CliResult<ExitCode> {
         let command = guard::without_escape(&self.command);
         if command.is_empty() {
-            return Err(Failure::usage("the command is missing; write it after `--`"));
+            return Err(Failure::usage("the name or the command is missing: graven lock NAME -- COMMAND"));
         }
         guard::check_program(command)?;
 

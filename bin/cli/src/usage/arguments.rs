@@ -9,13 +9,39 @@ use std::ffi::{OsStr, OsString};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches, Parser};
 
-use crate::Cli;
+use crate::{Cli, Command as Subcommand};
 
 /// Parses the command line. `arguments[0]` is the program name.
 ///
 /// # Errors
 /// Invalid arguments, or a request for help or the version.
 pub(crate) fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
+    let cli = parse_values(arguments)?;
+    let (program, usage) = match &cli.command {
+        Subcommand::Lock(lock) => (lock.program(), "lock NAME"),
+        Subcommand::Elect(elect) => (elect.program(), "elect NAME VALUE"),
+        Subcommand::Key(key) => (key.program(), "key put KEY VALUE"),
+        Subcommand::Work(work) => (work.program(), "work STREAM --cursor NAME"),
+        _ => return Ok(cli),
+    };
+    if program.is_empty() || ends_with_escape(&arguments[..arguments.len() - program.len()]) {
+        return Ok(cli);
+    }
+
+    let message = format!("an argument before `--` is missing, or `--` itself: graven {usage} -- COMMAND");
+    Err(clap::Error::raw(ErrorKind::MissingRequiredArgument, message))
+}
+
+/// Whether the `arguments` before a program end with the `--` that begins it. Otherwise clap has
+/// filled a missing argument with the program's first word, as in `graven lock -- nice ./job`. An
+/// earlier `--` must have been written for a value that begins with a dash.
+fn ends_with_escape(arguments: &[OsString]) -> bool {
+    let Some((last, before)) = arguments.split_last() else { return false };
+    let escaped = before.iter().position(|argument| argument == "--").map(|at| &before[at + 1..]);
+    last == "--" && escaped.is_none_or(|values| values.is_empty() || values.iter().any(|value| is_dashed(value)))
+}
+
+fn parse_values(arguments: &[OsString]) -> Result<Cli, clap::Error> {
     let refused = match Cli::try_parse_from(arguments) {
         Ok(cli) => return Ok(cli),
         Err(refused) => refused,
@@ -152,6 +178,9 @@ mod tests {
             ("cursor advance -x 7", r#"name: "-x", offset: 7"#),
             ("stream create -1 --type -x", r#"name: "-1", content_type: "-x""#),
             ("lock -x -- ./serve -v", r#"name: "-x""#),
+            ("lock -- --x -- ./serve -- -v", r#"name: "--x""#),
+            ("elect zone -- --utc -- ./serve", r#"value: Some("--utc")"#),
+            ("work --cursor c -- --x -- ./serve", r#"stream: Some("--x")"#),
             ("elect zone -5 -- ./serve", r#"value: Some("-5")"#),
             ("append --stream -5 /etc/hosts", r#"stream: Some("-5")"#),
             ("append --stream=--5 /etc/hosts", r#"stream: Some("--5")"#),
@@ -159,6 +188,23 @@ mod tests {
         ] {
             let text = parsed(line).unwrap_or_else(|error| panic!("{line}: {error}"));
             assert!(text.contains(part), "{line}: {text}");
+        }
+    }
+
+    #[test]
+    fn no_word_of_a_program_fills_a_missing_argument() {
+        for line in [
+            "lock -- nice ./job",
+            "lock --ttl 3s -- ssh host -- job",
+            "lock -- nice -- ./job",
+            "lock nice ./job",
+            "elect zone -- nice ./job",
+            "elect -- nice -n 5 ./job",
+            "key put -x -- nice ./job",
+            "work --cursor -c -- nice ./job",
+        ] {
+            let error = parsed(line).expect_err(line);
+            assert!(error.contains("-- COMMAND"), "{line}: {error}");
         }
     }
 
@@ -173,6 +219,7 @@ mod tests {
             ("read --stream -f", "write --stream=-f"),
             ("cursor set zone -1", "invalid value '-1'"),
             ("lock --tll 3s job -- true", "--tll"),
+            ("key put zone 1 --ttl 3s", "<COMMAND>"),
             ("work --cursor c -- true", "--topic"),
         ] {
             let error = parsed(line).expect_err(line);

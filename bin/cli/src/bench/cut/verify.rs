@@ -57,11 +57,7 @@ impl Verify {
             )));
         }
 
-        match out::print_result(global, &judgement.json(), || judgement.text(header)) {
-            // The exit status still tells the result.
-            Err(Failure::StdoutClosed) => {}
-            printed => printed?,
-        }
+        out::print_result(global, &judgement.json(), || judgement.text(header))?;
 
         if has_files && !judgement.is_loss() {
             directory.note_verified(header.run);

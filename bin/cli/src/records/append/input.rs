@@ -144,6 +144,8 @@ struct State {
     batches: VecDeque<QueuedBatch>,
     bytes: usize,
     end: Option<CliResult>,
+    /// Whether the reading thread has ended.
+    has_read: bool,
     stopped: bool,
 }
 
@@ -194,11 +196,14 @@ impl Queue {
             .name("input".to_owned())
             .spawn(move || {
                 let result = sources.into_iter().try_for_each(|source| feeding.feed(source, split));
-                feeding.lock().end = Some(match result {
+                let mut state = feeding.lock();
+                state.has_read = true;
+                state.end = Some(match result {
                     Ok(()) => Ok(()),
                     Err(Halt::Stopped) => Ok(()),
                     Err(Halt::Failed(failure)) => Err(failure),
                 });
+                drop(state);
                 feeding.arrived.notify_one();
             })
             .map_err(|error| Failure::internal(format!("cannot start the reading thread: {error}")))?;
@@ -254,6 +259,11 @@ impl Queue {
         drop(state);
         self.room.notify_one();
         self.arrived.notify_one();
+    }
+
+    /// Whether more input may come than is queued.
+    pub(crate) fn is_reading(&self) -> bool {
+        !self.lock().has_read
     }
 
     pub(crate) fn bytes_read(&self) -> u64 {

@@ -200,6 +200,7 @@ impl Append {
             acks: self.acks,
             receipts: self.receipt.then(|| ReceiptSource { client: client.clone(), stream: self.only_stream() }),
             json: global.json,
+            is_cut_off: false,
         };
 
         let mut result = run.follow(acks, sending, &queue, &mut signals, global.timeout).await;
@@ -219,11 +220,8 @@ impl Append {
             Ok(()) if self.acks || self.receipt => Ok(()),
             // The records are stored even if the summary cannot be printed, so such an error must
             // not report the append as refused.
-            Ok(()) => acknowledged.print(&mut out, global.json).map_err(|failure| match failure {
-                Failure::StdoutClosed => Failure::StdoutClosed,
-                failure => acknowledged.add_to(failure.with_outcome(Outcome::Unknown)),
-            }),
-            Err(Failure::StdoutClosed) => Err(Failure::StdoutClosed),
+            Ok(()) => out::despite_closed(acknowledged.print(&mut out, global.json))
+                .map_err(|failure| acknowledged.add_to(failure.with_outcome(Outcome::Unknown))),
             Err(failure) => Err(acknowledged.add_to(failure)),
         }
     }
@@ -437,6 +435,8 @@ struct Run {
     /// Where to request a receipt for each acknowledged batch; `None` without `--receipt`.
     receipts: Option<ReceiptSource>,
     json: bool,
+    /// Whether a closed stdout has ended the input early.
+    is_cut_off: bool,
 }
 
 struct ReceiptSource {
@@ -458,9 +458,8 @@ impl Run {
     ) -> CliResult {
         let mut stopping = false;
         let mut deadline = pin!(tokio::time::sleep(Duration::MAX));
-        // With --acks, a closed stdout ends the command. Without --acks, the whole input is still
-        // appended, and only the final summary is lost.
-        let watch = if self.acks { self.out.watch() } else { None };
+        // A command that prints only a summary appends all input, even if stdout is closed.
+        let watch = if self.acks || self.receipts.is_some() { self.out.watch() } else { None };
 
         loop {
             tokio::select! {
@@ -483,16 +482,14 @@ impl Run {
                     queue.stop();
                     deadline.set(tokio::time::sleep(grace));
                 }
-                () = out::closed(watch.as_ref()) => {
-                    queue.stop();
-                    return Err(Failure::StdoutClosed);
-                }
+                () = out::closed(watch.as_ref()) => self.on_closed_output(queue),
                 () = &mut deadline, if stopping => return Err(Failure::interrupted().with_outcome(Outcome::Unknown)),
             }
         }
 
         match sending.await {
             Ok(Ok(())) if stopping => Err(Failure::interrupted()),
+            Ok(Ok(())) if self.is_cut_off => Err(Failure::cut_off("the rest of the input was not appended")),
             Ok(Ok(())) => Ok(()),
             Ok(Err(Halted::Input(failure))) => Err(failure),
             Ok(Err(Halted::Sending(error))) => Err(error.into()),
@@ -506,15 +503,22 @@ impl Run {
         let records = self.acknowledged.records;
         self.progress.show(queue.bytes_read(), format_args!("{records} records acknowledged"));
 
+        match self.print_ack(partition, ack).await {
+            Err(Failure::StdoutClosed) => {
+                self.on_closed_output(queue);
+                Ok(())
+            }
+            // *Refused* would say that no further records were stored, but later batches may have
+            // been sent already.
+            printed => printed.map_err(|failure| failure.with_outcome(Outcome::Unknown)),
+        }
+    }
+
+    async fn print_ack(&mut self, partition: u32, ack: &Ack) -> CliResult {
         if let Some(ReceiptSource { client, stream }) = &self.receipts {
-            // If a receipt cannot be fetched or printed, report the outcome as *unknown*. *Refused*
-            // would say that no further records were stored, but later batches may have been sent
-            // already.
-            let unknown = |failure: Failure| failure.with_outcome(Outcome::Unknown);
             for first in (ack.first..=ack.last).step_by(RECEIPT_RECORDS_MAX as usize) {
                 let count = (ack.last - first + 1).min(RECEIPT_RECORDS_MAX.into());
-                let receipt = client.run(&IssueReceipt { stream: stream.clone(), offset: first, count }).await;
-                self.out.json(&receipt.map_err(|error| unknown(error.into()))?).map_err(unknown)?;
+                self.out.json(&client.run(&IssueReceipt { stream: stream.clone(), offset: first, count }).await?)?;
             }
         }
 
@@ -524,5 +528,14 @@ impl Run {
         let mut call = Acknowledged::new(self.destination);
         call.add(partition, ack);
         call.print(&mut self.out, self.json)
+    }
+
+    /// Stops reading an input that may be endless. The batches in flight are still awaited, so that
+    /// the error tells exactly what is stored.
+    fn on_closed_output(&mut self, queue: &Queue) {
+        if queue.is_reading() {
+            self.is_cut_off = true;
+            queue.stop();
+        }
     }
 }

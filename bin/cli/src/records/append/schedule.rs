@@ -9,7 +9,7 @@ use super::input::Queue;
 use crate::Global;
 use crate::context::Signals;
 use crate::error::{CliResult, Failure, Outcome};
-use crate::out::Out;
+use crate::out::{Out, despite_closed};
 
 pub(crate) fn parse_at(text: &str) -> Result<Due, String> {
     parse_due_time(text).map(Due::AtMs)
@@ -47,7 +47,7 @@ impl Schedule {
                 if global.json { out.json(&json!({"scheduled": count})) } else { out.line(&count.to_string()) };
             // The records are stored even if printing their count fails, so the error must not
             // report them as refused.
-            printed.map_err(|failure| failure.with_outcome(Outcome::Unknown))
+            despite_closed(printed).map_err(|failure| failure.with_outcome(Outcome::Unknown))
         });
         printed.map(|()| count).map_err(|failure| {
             let mut failure = failure.with("scheduled", count);

@@ -2,6 +2,7 @@
 
 mod given_up;
 mod output;
+mod shared_stdout;
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
@@ -33,6 +34,7 @@ use tokio::sync::watch;
 
 use self::given_up::{GivenUp, await_moves, check_none_too_large};
 use self::output::{NotStored, Output};
+use self::shared_stdout::SharedStdout;
 use crate::context::{self, Signals};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::guard::{GuardedCommands, end_groups};
@@ -142,6 +144,7 @@ struct Shared<'a> {
     /// finished.
     stop: watch::Sender<bool>,
     guard: GuardedCommands,
+    stdout: SharedStdout,
     /// When the user was last told that the topic's work queue is full.
     noted_full: Cell<Option<Instant>>,
 }
@@ -169,7 +172,8 @@ enum Outcome {
     Failed(String),
     /// The command exited with [`TEMPORARY_FAILURE`]; its records go back to the work queue.
     Postponed,
-    /// A signal stopped the command or this process. Does not count as a failed attempt.
+    /// A signal or a closed stdout stopped the command or this process. Does not count as a failed
+    /// attempt.
     Interrupted,
     /// The command was killed because the lease on its records could not be extended.
     Lost,
@@ -177,12 +181,12 @@ enum Outcome {
 
 impl Work {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
-        guard::check_program(&self.command)?;
+        guard::check_program(self.program())?;
         context::with_client(global, async |client| {
             let mut signals = Signals::install()?;
             let stop = watch::Sender::new(false);
             let guard = GuardedCommands::start(self.lease)?;
-            let shared = Shared { global, stop, guard, noted_full: Cell::new(None) };
+            let shared = Shared { global, stop, guard, stdout: SharedStdout::of(self), noted_full: Cell::new(None) };
             let stop = &shared.stop;
 
             let run = async {
@@ -213,16 +217,23 @@ impl Work {
             };
 
             let stopping = async {
-                signals.recv().await;
+                tokio::select! {
+                    () = signals.recv() => {}
+                    () = shared.stdout.abandoned() => {}
+                }
                 stop.send_replace(true);
                 std::future::pending().await
             };
             tokio::select! {
-                result = run => result,
+                result = run => shared.stdout.result().and(result),
                 never = stopping => never,
                 never = shared.guard.send_heartbeats(global) => never,
             }
         })
+    }
+
+    pub(crate) fn program(&self) -> &[OsString] {
+        guard::without_escape(&self.command)
     }
 
     /// The topic's name, if all of its partitions are processed; `None` for a single stream or
@@ -450,6 +461,7 @@ impl Work {
                     join_all(failed.into_iter().chain([task]).map(|task| task.release(Duration::ZERO))).await;
                     return Err(error.into());
                 }
+                Outcome::Interrupted => failed.push(task),
                 _ => {
                     note(global, format_args!("record {} failed again", self.label(partition, record.offset)));
                     failed.push(task);
@@ -515,8 +527,8 @@ impl Work {
 
     /// Builds the user's command, with the environment variables that describe its first record.
     fn command_for(&self, partition: u32, first: &WorkRecord) -> Command {
-        let mut command = Command::new(&self.command[0]);
-        command.args(&self.command[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
+        let mut command = Command::new(&self.program()[0]);
+        command.args(&self.program()[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
         if Output::of(self).is_some() {
             command.stdout(Stdio::piped());
         }
@@ -545,13 +557,18 @@ impl Work {
         task: &Task,
         shared: &Shared<'_>,
     ) -> CliResult<Outcome> {
-        let Shared { stop, guard, .. } = shared;
+        let Shared { stop, guard, stdout, .. } = shared;
+        if stdout.is_abandoned() {
+            stop.send_replace(true);
+            return Ok(Outcome::Interrupted);
+        }
+
         let input = self.input(partition, records);
         let mut command = self.command_for(partition, &records[0]);
 
         // Start the command in its own process group. It can then be killed together with its
         // children, and Ctrl-C in the terminal does not reach it.
-        let cannot = |cause| Failure::usage(format!("cannot run {}: {cause}", self.command[0].display()));
+        let cannot = |cause| Failure::usage(format!("cannot run {}: {cause}", self.program()[0].display()));
         let mut child = command.process_group(0).spawn().map_err(cannot)?;
         let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let group = group.ok_or_else(|| Failure::internal("a new process has no id"))?;
@@ -574,6 +591,10 @@ impl Work {
             End::Lost => return Ok(Outcome::Lost),
             End::Unusable(why) => return Ok(Outcome::Failed(why)),
             End::Succeeded(output) => return Ok(self.store(task, &output).await),
+            End::Exited(_) if stdout.is_closed() => {
+                stop.send_replace(true);
+                return Ok(Outcome::Interrupted);
+            }
             End::Exited(status) => status,
         };
 

@@ -99,7 +99,7 @@ fn inspect(dir: &Path, entries: bool, global: &Global) -> CliResult {
     let found = scan(&leftovers.hide(ReadOnlyDisk::open(dir, global))).map_err(|error| failure(&error, dir))?;
     show(&found, global)?;
     if entries {
-        list(dir, leftovers, global)?;
+        out::despite_closed(list(dir, leftovers, global))?;
     }
     match found.damage.first() {
         Some(damage) => Err(damaged(damage, found.damage.len(), dir)),
