@@ -143,15 +143,23 @@ def all_ports_agree(world: World) -> None:
         check_stream(world, world.pick_port(stream.topic.name, without=Port.HTTP), stream)
 
 
-@audit
-@request(0.5)
-def read_log(world: World) -> None:
-    """The whole log has all live records in the order of their requests, and none that was refused."""
-    model = world.model
+def records_in_log(world: World) -> list[Seen]:
+    """The model's records that a reader of the whole log gets, which must include no dropped ones."""
     lines = [line for line in world.get("/v1/log?preview=16").lines() if "trimmed" not in line]
     lines = [line for line in lines if line.get("stream") != COMPACTED]
     lines = [line for line in lines if not line.get("stream", "").startswith("/scheduled/")]
     records = [seen_in(line) for line in lines if not line.get("stream", "").endswith("/failed")]
+    dropped = {serial_of(record.payload) for record in records} & world.model.hidden()
+    equal(dropped, set(), Rule.SAME, "dropped records in the log")
+    return records
+
+
+@audit
+@request(0.5)
+def read_log(world: World) -> None:
+    """The whole log has all live records in the order of their requests, and none that was refused or dropped."""
+    model = world.model
+    records = records_in_log(world)
     serials = {serial_of(record.payload): record.offset for record in records}
     require(len(serials) == len(records), Rule.ONCE, "the log has a record twice")
     equal(list(serials), sorted(serials), Rule.SAME, "the order of the log")

@@ -199,6 +199,8 @@ class Model:
     plain: dict[int, Record] = field(default_factory=dict)
     # The serial numbers of all records that were ever stored.
     stored: set[int] = field(default_factory=set)
+    # The serial numbers of the records of dropped streams, of which forks may still have some.
+    dropped: set[int] = field(default_factory=set)
     # Serial numbers: a trim of the log has removed all earlier records, or the log's retention may have.
     log_trimmed: int = 0
     log_removable: int = 0
@@ -217,8 +219,14 @@ class Model:
 
     def drop(self, topic: Topic) -> None:
         del self.topics[topic.name]
+        self.dropped |= {record.serial for stream in topic.partitions for record in stream.records}
         for name in topic.groups:
             self.groups[name].founder = None
+
+    def hidden(self) -> set[int]:
+        """The serial numbers that no reader of the log may get, because their streams were dropped."""
+        readable = (stream.records[min(stream.first, stream.inherited) :] for stream in self.streams())
+        return self.dropped - {record.serial for records in readable for record in records}
 
     def add_partition(self, topic: Topic) -> None:
         """Adds a partition, in which `until-read` protects the consumers of all older ones."""

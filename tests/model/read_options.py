@@ -89,6 +89,7 @@ class History:
         self.foreign: list[Written] = []
         # The offsets that a read of the whole log gets in the end.
         self.in_log: set[int] = set()
+        self.log_first = 0
 
     def write(self) -> None:
         # A plain record keeps the leader from trimming the dead ones after it.
@@ -120,6 +121,15 @@ class History:
         steps: list[Callable[[], None]] = [self.archive, partial(self.trim_log, log_first)]
         for step in self.random.choice((steps[:1], steps, steps[::-1])):
             step()
+        self.drop_unarchived()
+
+    def drop_unarchived(self) -> None:
+        """Mixes live records with those of a stream that is then dropped, and whose space is not freed."""
+        known = len(self.records)
+        for name in [SCRATCH, *self.random.choices([PLAIN, SCRATCH, TOPIC], k=6)]:
+            self.append(name)
+        self.in_log |= {record.log_offset for record in self.records[known:] if record.stream != SCRATCH}
+        self.drop(SCRATCH)
 
     def of(self, source: Options) -> list[Written]:
         return [record for record in self.records if record.belongs_to(source)]
@@ -156,6 +166,7 @@ class History:
         # Only a stream with a retention of its own is counted again, and after compaction that may change nothing.
         self.trim(None if self.in_log else TABLE, gone, "trim", f"--before={before}")
         self.in_log = {offset for offset in self.in_log if offset >= before}
+        self.log_first = before
 
     def trim(self, counted: str | None, gone: list[Written], *command: str) -> None:
         """Trims, and waits until the leader has noted where the trimmed records of the stream `counted` end."""
@@ -180,7 +191,7 @@ class History:
         time.sleep(DEAD_AFTER_S)
 
         for _ in patiently(Rule.SPACE, "the archive to remove dead records"):
-            # The newest segments stay, and show their dead records. Keys fill segments without adding records.
+            # The newest segments stay, and show their trimmed records. Keys fill segments without adding records.
             for _ in range(8):
                 world.http(ADMIN, "PUT /v1/keys/filler", b"f" * (SEGMENT_BYTES // 2))
             world.cli(ADMIN, "archive", "now")
@@ -237,15 +248,14 @@ class Read:
                 count = self.random.randint(1, 12)
                 self.options["from"] = f"-{count}"
                 self.records = self.records[-count:]
-                if is_single(self.source) or not self.source:
+                if is_single(self.source):
                     self.keep(lambda kept: kept.place(self.source) >= end - count)
             case "time":
                 since = record.timestamp + self.random.choice((0, 1))
                 self.options["from"] = at(since)
                 self.keep(lambda kept: kept.timestamp >= since)
 
-        # A read of the whole log reports its gaps, unless it begins at the start.
-        if self.random.random() < 0.25 or (self.options and not self.source):
+        if self.random.random() < 0.25:
             self.options["skip_trimmed"] = "true"
             self.missed = []
         if self.random.random() < 0.25:
@@ -255,6 +265,9 @@ class Read:
         self.start = start
         self.keep(lambda record: record.place(self.source) >= start)
         self.missed = [record for record in self.written if record.is_trimmed and record.place(self.source) >= start]
+        if not self.source:
+            # The gaps that streams leave in the log are no loss.
+            self.missed = [record for record in self.missed if record.log_offset < self.history.log_first]
 
     def draw_until(self) -> None:
         # A read of no offsets misses nothing.

@@ -1,6 +1,6 @@
 """Streams and topics: creation, forks, partitions, retention, trims, closing and drops."""
 
-from checks import check_described_first, describe
+from checks import check_described_first, describe, records_in_log
 from model import ADMIN, CALLERS, COMPACTED, Caller, Retention, Stream, Topic
 from ports import Port, Reply, wire
 from rules import Rule, equal
@@ -194,6 +194,7 @@ def drop(world: World, port: Port, caller: Caller, topic: Topic) -> None:
 def drop_topic(world: World) -> None:
     if topic := world.pick_topic():
         drop(world, world.pick_port(topic.name), world.pick_caller(lambda it: it.may_write(topic.name)), topic)
+        records_in_log(world)
 
 
 def check_list(world: World, port: Port, caller: Caller) -> None:
