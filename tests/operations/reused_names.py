@@ -133,7 +133,7 @@ WRITES: dict[str, Write] = {
     "durable-close": by_http("POST /v1/stream/NAME", "", {"Stream-Closed": "true"}),
     "delete-records": delete_records,
     "command-set": by_command("stream set NAME --keep 1d"),
-    "command-compact": by_command("stream set NAME --compact"),
+    "command-compact": by_command("stream set NAME --compact --keep forever"),
     "command-trim": by_command("stream trim NAME --before 0"),
 }
 

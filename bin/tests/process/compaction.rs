@@ -81,7 +81,7 @@ fn check_rights(dev: &Dev) {
         ("stream set users --no-compact", 0),
         ("stream set users --compact", 0),
         ("stream create other --compact", 5),
-        ("stream set prices --compact", 5),
+        ("stream set prices --compact --keep forever", 5),
         ("archive now", 5),
     ] {
         let args: Vec<&str> = command.split(' ').collect();
@@ -96,9 +96,9 @@ fn a_named_snapshot_keeps_every_later_record_in_the_archive() {
     for version in 0..3 {
         dev.run_with(&["append", "--stream", "users", "--format", "json"], &keyed(0..1, version)).expect(0);
     }
-    dev.run_with(&["append", "--stream", "dropped"], &lines(0, 2000)).expect(0);
+    dev.run_with(&["append", "--stream", "trimmed"], &lines(0, 2000)).expect(0);
     dev.put_snapshot("state", "2", b"state");
-    dev.run(&["stream", "drop", "dropped"]).expect(0);
+    dev.run(&["stream", "trim", "trimmed", "--before", "2000"]).expect(0);
     dev.run(&["archive", "now"]).expect(0);
     assert_eq!(offsets(dev.run(&["read", "--format", "json", "--stream", "users"])), [1, 2]);
     assert_eq!(offsets(dev.run(&["read", "--format", "json", "--from", "2"])), Vec::from_iter(2..2003));
@@ -175,7 +175,7 @@ fn with_many_keys(nodes: u16, create: &[&str]) -> Dev {
 }
 
 fn replace_an_unread_value(dev: &Dev) {
-    dev.run(&["stream", "set", "users", "--compact", "--timeout", "60s"]).expect(0);
+    dev.run(&["stream", "set", "users", "--compact", "--keep", "forever", "--timeout", "60s"]).expect(0);
     append_and_archive(dev, &keyed(KEYS - 2..KEYS - 1, 1));
 }
 

@@ -85,15 +85,16 @@ fn records_of_dropped_streams_make_room_up_to_the_first_one_that_is_wanted() {
         dev.run_with(&["append", "--stream", stream], lines.as_bytes()).expect(0);
     }
     dev.run_with(&["append"], b"plain\n").expect(0);
-    let wait_for_log = |left: &str| {
-        let read = || dev.run(&["read", "--skip-trimmed"]).expect(0).text();
-        wait_for(&format!("a log of {left:?}"), || (read() == left).then_some(()));
+    let wait_for_first = |first: u64| {
+        let is_there = || dev.status()["nodes"][0]["first_offset"] == first;
+        wait_for(&format!("the log to begin at {first}"), || is_there().then_some(()));
     };
     dev.run(&["stream", "drop", "old"]).expect(0);
-    wait_for_log("c\nd\nplain\n");
+    wait_for_first(2);
     assert_eq!(dev.run(&["read", "--stream", "live"]).expect(0).text(), "c\n");
     dev.run(&["stream", "drop", "live"]).expect(0);
-    wait_for_log("plain\n");
+    wait_for_first(4);
+    assert_eq!(dev.run(&["read", "--skip-trimmed"]).expect(0).text(), "plain\n");
 }
 
 #[test]
@@ -193,6 +194,6 @@ fn notes_say_what_trims_and_compaction_may_have_taken() {
 
     dev.run(&["stream", "trim", "users", "--before", "1"]).expect(0);
     assert!(notes(&read).contains("before offset 1 were trimmed"));
-    dev.run(&["stream", "set", "users", "--compact"]).expect(0);
+    dev.run(&["stream", "set", "users", "--compact", "--keep", "log"]).expect(0);
     assert!(notes(&info).contains("compaction has removed"));
 }

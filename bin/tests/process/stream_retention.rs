@@ -148,6 +148,28 @@ fn partitions_are_created_changed_and_dropped_with_their_stream() {
     assert!(!dev.run(&["stream", "list"]).expect(0).text().contains("orders"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn no_change_leaves_records_to_the_retention_of_the_log_unless_it_says_so() {
+    let dev = Dev::start(1, &["retention.age=1d"]);
+    let set = |args: &[&str]| dev.run(&[&["stream", "set", "users"], args].concat());
+    let refuses = |args: &[&str]| {
+        let before = json_of(&dev, &["stream", "info", "users"]);
+        assert!(set(args).expect(4).stderr.contains("`--keep forever`"));
+        assert_eq!(json_of(&dev, &["stream", "info", "users"]), before);
+    };
+
+    dev.run(&["stream", "create", "users"]).expect(0);
+    refuses(&["--compact", "--partitions", "2"]);
+    let refused = connect(&dev.client).await.stream("users").set_compacted(true).await.expect_err("refused");
+    assert_eq!(refused.code(), graven::ErrorCode::Conflict);
+
+    set(&["--keep-bytes", "1G"]).expect(0);
+    refuses(&["--keep-bytes", "all"]);
+    set(&["--compact", "--keep", "log", "--keep-bytes", "all"]).expect(0);
+    let info = json_of(&dev, &["stream", "info", "users"]);
+    assert_eq!((&info["compact"], &info["keep"]), (&json!(true), &json!("log")));
+}
+
 #[test]
 fn records_stay_for_a_time_after_they_were_read() {
     let dev = Dev::start(1, &[]);

@@ -231,8 +231,18 @@ impl NamedStream {
     ///
     /// # Errors
     /// `conflict` if the stream is a fork, a fork's source, a work queue, or one partition of a
-    /// topic; otherwise as [`NamedStream::set`], but the required feature level is 11.
+    /// topic. Also `conflict` while the stream follows the log's retention, which would delete the
+    /// latest values too: first give it a retention with [`NamedStream::set`]. Otherwise as that
+    /// method, but the required feature level is 11.
     pub async fn set_compacted(&self, is_on: bool) -> Result<(), RequestError> {
+        if is_on && self.details().await?.is_some_and(|details| details.retention == StreamRetention::default()) {
+            let message = format!(
+                "{:?} follows the log's retention, which would delete the latest values of its keys too; first call \
+                 `set` with a `keep`, such as `Keep::Forever`",
+                self.shared.name
+            );
+            return Err(Failure::refused(ErrorCode::Conflict, message).into());
+        }
         Ok(self.inner.run(&SetCompacted { name: self.shared.name.clone(), is_on }).await?)
     }
 

@@ -102,8 +102,28 @@ impl Execute for SetStream {
 
         let missing = Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}"));
         let id = info(&context.log, name).await?.ok_or(missing)?.id;
+        if keep.is_none() && keep_bytes == Some(None) {
+            check_lifting_size(context, id).await?;
+        }
         submit(&context.log, caller, StreamCommand::Set { id, changes }).await.map(drop)
     }
+}
+
+/// Refuses to lift a size limit that is all that exempts a stream from the log's retention. Whoever
+/// lifts it wants to keep more records, and the log's retention would delete some at once.
+async fn check_lifting_size(context: &NodeContext, id: u64) -> Result<(), Failure> {
+    let of_log = &context.local.config.retention;
+    if of_log.age.is_none() && of_log.bytes.is_none() {
+        return Ok(());
+    }
+
+    let retention = inspect(&context.log, move |replica| replica.streams().get(id).map(|row| row.retention())).await?;
+    if matches!(retention, Some(StreamRetention { keep: Keep::AsLog, keep_bytes: Some(_) })) {
+        let message = "without its size limit, the stream would follow the log's retention, and lose its old records; \
+            also give `--keep forever`, or `--keep log` to accept that (over HTTP: Stream-Keep)";
+        return Err(Failure::refused(ErrorCode::Conflict, message));
+    }
+    Ok(())
 }
 
 impl Execute for TrimStream {

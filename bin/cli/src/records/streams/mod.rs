@@ -12,7 +12,7 @@ use graven_node::render::range::parse_time;
 use graven_node::render::topics::JsonWhole;
 use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
 use graven_protocol::Outcome;
-use graven_protocol::archive::IsCompacted;
+use graven_protocol::archive::{IsCompacted, SetCompacted};
 use graven_protocol::stream_retention::CreateStream;
 use graven_protocol::topic_work::CountPartitions;
 use graven_protocol::topics::{CreateOnce, CreateTopic, PARTITIONS_MAX, split_partition};
@@ -79,10 +79,11 @@ enum Action {
         name: String,
         #[command(flatten)]
         retention: Retention,
-        /// Drop the stream after it has been unused for this long, or `never`
+        /// Drop the stream after it has been unused for this long, or `never`; replaces --expires
         #[arg(long, value_name = "TIME", value_parser = |text: &str| (text != "never").then(|| parse_ttl(text)).transpose().map(Ttl))]
         ttl: Option<Ttl>,
-        /// Remove old records whose keys have later ones
+        /// Remove old records whose keys have later ones; needs --keep while the stream follows the
+        /// log's retention
         #[arg(long)]
         compact: bool,
         /// Turn compaction off
@@ -111,7 +112,7 @@ enum Action {
         /// The name
         name: String,
     },
-    /// Drop a stream; the name can be used anew, and the space of its records is freed later
+    /// Drop a stream with its records, partitions and cursors; the name can be used anew
     Drop {
         /// The name
         name: String,
@@ -236,11 +237,15 @@ impl Action {
                 let keep_bytes = retention.keep_bytes.map(|KeepBytes(bytes)| bytes);
                 let ttl_seconds = ttl.map(|Ttl(seconds)| seconds);
                 let changes = StreamChanges { keep: retention.keep()?, keep_bytes, ttl_seconds };
+                if *compact && changes.keep.is_none() {
+                    check_own_retention(client, name, keep_bytes).await?;
+                }
+
                 if let Some(partitions) = partitions {
                     client.stream(name).set_partitions(*partitions).await?;
                 }
                 if *compact || *no_compact {
-                    client.stream(name).set_compacted(*compact).await?;
+                    client.run(&SetCompacted { name: name.clone(), is_on: *compact }).await?;
                 }
                 if changes != StreamChanges::default() {
                     client.stream(name).set(changes).await?;
@@ -283,6 +288,26 @@ impl Action {
             }
         }
     }
+}
+
+/// Refuses to compact a stream that follows the log's retention, or would once its size limit is
+/// changed to `new_keep_bytes`.
+async fn check_own_retention(client: &Client, name: &str, new_keep_bytes: Option<Option<u64>>) -> CliResult {
+    let details = match client.stream(name).details().await {
+        // The change is forbidden too, and its error names the right that the user needs.
+        Err(error) if error.code() == ErrorCode::Forbidden => return Ok(()),
+        found => found?.ok_or_else(|| unknown(name))?,
+    };
+
+    let StreamRetention { keep, keep_bytes } = details.retention;
+    if keep == Keep::AsLog && (keep_bytes.is_none() || new_keep_bytes == Some(None)) {
+        let message = format!(
+            "{name:?} follows the log's retention, which would delete the latest values of its keys too; add \
+             `--keep forever` to keep them, or `--keep log` to accept that"
+        );
+        return Err(Failure::new(ErrorCode::Conflict, message));
+    }
+    Ok(())
 }
 
 /// The settings that `graven stream create` gives a stream.
