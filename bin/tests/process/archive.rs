@@ -64,8 +64,7 @@ fn mix(run: Run<'_>, junk: &str, rounds: usize) {
 fn try_records(run: Run<'_>, node: &str) -> Option<Vec<String>> {
     let read = |more: &[&str]| {
         let done = run(&[&["read", "--format", "json", "--linearizable", "--node", node], more].concat(), b"");
-        // The whole log has the records of a dropped stream until their space is freed.
-        (done.code() == 0).then(|| done.text().split_inclusive('\n').filter(|it| !it.contains("junk  ")).collect())
+        (done.code() == 0).then(|| done.text())
     };
     LIVE.iter().map(|stream| read(&["--stream", stream])).chain([read(&[])]).collect()
 }

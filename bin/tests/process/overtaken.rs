@@ -87,13 +87,12 @@ fn the_gaps_of_a_dropped_stream_are_no_loss() {
     }
     dev.run(&["stream", "drop", "s"]).expect(0);
 
-    let as_json = ["read", "--from", "0", "--format", "json"];
-    crate::common::wait_for("the gaps", || {
-        // Only whole segments leave the log.
+    // Only whole segments leave the log.
+    for _ in 0..3 {
         dev.run_with(&["append"], &[b'x'; 600_000]).expect(0);
         dev.run(&["archive", "now"]).expect(0);
-        dev.run(&as_json).expect(0).text().contains("trimmed").then_some(())
-    });
+        assert!(!dev.run(&["read", "--from", "0", "--format", "json"]).expect(0).text().contains("trimmed"));
+    }
 
     let read = dev.run(&["read", "-q", "--cursor", "c", "--from", "0", "--until", "4"]).expect(0);
     assert_eq!((read.text().as_str(), read.stderr.as_str()), ("a\nb\n", ""));

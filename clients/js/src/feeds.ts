@@ -46,8 +46,6 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
   const tombstones = new TombstoneCheck(nodes, query, strict);
   const hasEvents = query.live !== undefined || "watch" in query;
   const attempts = new Attempts(nodes, { method: "GET", path, query, signal, kind: hasEvents ? "follow" : "call" });
-  // A read from the start skips the gaps that dead records leave in the log, also once resumed.
-  const skipsGaps = (query.from ?? "start") === "start" && !query.after;
   const skipsTrimmed = Boolean(query.skip_trimmed);
   const earlierTrims = new EarlierTrims(query);
   let silenceMs = SILENCE_MS;
@@ -82,7 +80,8 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
           }
 
           const item = parseItem(data);
-          if (skipsGaps && item.trimmed?.gap) continue;
+          // Nodes up to 0.1.8 report the gaps that streams leave in the log.
+          if (item.trimmed?.gap) continue;
           if (item.trimmed) {
             if (earlierTrims.absorbs(item.trimmed)) continue;
             if (!skipsTrimmed) throw missed(item.trimmed);

@@ -349,7 +349,7 @@ pub trait Feed: Send + 'static {
     fn next(&mut self, max_bytes: usize) -> impl Future<Output = FeedItem> + Send;
 
     /// Whether the [`FeedItem::Trimmed`] at `from` reports a gap in the middle of the log, caused
-    /// by trimming single streams. `false` if the whole log or the subscribed stream was trimmed.
+    /// by single streams. `false` if the whole log or the subscribed stream was trimmed.
     fn is_gap(&self, _from: u64) -> bool {
         false
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use graven_net::peer::PeerStreams;
 use graven_net::server::{Failure, LeaderView};
 use graven_replica::View;
+use graven_replica::features::streams::table::DroppedRecords;
 use graven_replica::membership::Members;
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -31,6 +32,8 @@ pub(crate) struct ReplicatedLog {
     /// The id of the log's current [history](graven_replica::histories). The id changes with each
     /// restore or recovery, because those may reuse offsets.
     pub(crate) history: watch::Receiver<u64>,
+    /// The records that readers of the whole log must not get. Published before `view`.
+    pub(crate) dropped: watch::Receiver<Arc<DroppedRecords>>,
     pub(crate) readers: Arc<Readers>,
     pub(crate) applied: Arc<AppliedMark>,
     /// Cached result of the check that this node has every acknowledged append.

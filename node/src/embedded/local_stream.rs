@@ -11,6 +11,7 @@ use super::state_machine::NodeError;
 use crate::context::NodeContext;
 use crate::context::tails::copy_of;
 use crate::requests::ask::retry_while_leaderless;
+use crate::service::read::client_feed::{ClientFeed, OwnFeed};
 use crate::service::read::positions::lost_in_log;
 use crate::service::read::subscriptions::{Expired, MISSING_OFFSET, NodeFeed, start_in_log, start_offset};
 
@@ -20,7 +21,7 @@ pub struct LocalStream {
     /// A notice that the requested records before the log's first offset were trimmed. The stream
     /// returns this notice as its first item.
     trimmed: Option<Item>,
-    feed: NodeFeed,
+    feed: ClientFeed,
     from: LogOffset,
     frames: std::vec::IntoIter<Frame>,
 }
@@ -39,12 +40,8 @@ impl LocalStream {
 
         let is_beginning = matches!(start, Start::Beginning);
         let trimmed = (is_beginning && from > LogOffset::ZERO).then_some(Item::Trimmed { from: 0, to: from.0 });
-        Ok(LocalStream {
-            trimmed,
-            feed: NodeFeed::new(&context.log, &context.storage, from, None),
-            from,
-            frames: Vec::new().into_iter(),
-        })
+        let own = OwnFeed::Log(Box::new(NodeFeed::new(&context.log, &context.storage, from, None)));
+        Ok(LocalStream { trimmed, feed: ClientFeed::new(context, own), from, frames: Vec::new().into_iter() })
     }
 
     /// Waits for the next item. `None` when the node has stopped.
@@ -71,6 +68,9 @@ impl LocalStream {
                 FeedItem::Frames(frames) => {
                     self.frames = frames.into_iter();
                     continue;
+                }
+                FeedItem::Trimmed { from, to } if self.feed.is_gap(from) => {
+                    Some(Ok(Item::Progress { next_offset: to }))
                 }
                 FeedItem::Trimmed { from, to } => Some(Ok(Item::Trimmed { from, to })),
                 FeedItem::Progress { next_offset } => Some(Ok(Item::Progress { next_offset })),

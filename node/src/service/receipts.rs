@@ -13,13 +13,14 @@ use graven_protocol::receipts::{
 use graven_protocol::streams::StreamStart;
 use graven_raft::Index;
 use graven_replica::features::audit::table::AuditCommand;
-use graven_replica::features::streams::table::Stream;
+use graven_replica::features::streams::table::{DroppedRecords, Stream};
 use graven_replica::workers::archive::reader::{RecordReadError, RecordReader};
 use graven_replica::workers::streams::reader::StreamCursor;
 use graven_replica::{LogOffset, LogPosition, Rejection, Replica};
 use graven_wal::ReadError;
 
 use super::operations::execute::Execute;
+use super::read::drop_filter::visible_offsets;
 use super::streams::feed::unread;
 use super::work::named;
 use crate::context::{NodeContext, ReplicatedLog};
@@ -48,6 +49,7 @@ fn entry(reader: &RecordReader, index: Index, log_offset: LogOffset) -> Result<O
 /// in that stream, and otherwise a log offset.
 fn describe(
     reader: &RecordReader,
+    dropped: &DroppedRecords,
     stream: Option<&Stream>,
     offset: u64,
     count: u64,
@@ -68,7 +70,14 @@ fn describe(
             (skipped < group.header().count.into()).then_some(first + skipped)
         })
     };
-    Ok(stream.map_or(near, in_stream).and_then(|log_offset| Statement::of(&frame, log_offset, count)))
+
+    // The digest of a dropped record would reveal a payload that can be guessed.
+    let visible = visible_offsets(&frame, dropped).unwrap_or_default();
+    let is_visible = |first: &LogOffset| visible.iter().any(|run| run.start <= first.0 && first.0 + count <= run.end);
+    Ok(stream
+        .map_or(near, in_stream)
+        .filter(is_visible)
+        .and_then(|log_offset| Statement::of(&frame, log_offset, count)))
 }
 
 impl Execute for IssueReceipt {
@@ -92,10 +101,11 @@ impl Execute for IssueReceipt {
         }
 
         let reader = context.storage.records.clone();
-        let found =
-            with_permit(&context.storage.disk_reads.old, move || describe(&reader, stream.as_deref(), offset, count))
-                .await?;
-        let gone = || Failure::refused(ErrorCode::Trimmed, "the records were trimmed, or are not of one append");
+        let dropped = Arc::clone(&context.log.dropped.borrow());
+        let read = move || describe(&reader, &dropped, stream.as_deref(), offset, count);
+        let found = with_permit(&context.storage.disk_reads.old, read).await?;
+        let gone =
+            || Failure::refused(ErrorCode::Trimmed, "the records were trimmed or dropped, or are not of one append");
         let mut receipt = found.map_err(|error| unread(&context.storage, &error))?.ok_or_else(gone)?.receipt;
 
         let index = Index(receipt.index);

@@ -114,6 +114,7 @@ impl OpenedNode {
             leader: published.leader,
             members: published.members,
             history: published.history,
+            dropped: published.dropped,
             readers: published.readers,
             applied: Arc::default(),
             up_to_date: LastAnswer::default(),

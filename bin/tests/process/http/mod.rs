@@ -4,6 +4,7 @@ mod access;
 mod browser;
 mod compacted;
 mod cut;
+mod dropped;
 mod follow;
 mod health;
 mod keys;

@@ -30,8 +30,6 @@ class Feed(Generic[T]):
         self.query = query
         self._has_events = query.get("live") is not None or "watch" in query
         self._request = Request("GET", path, query, lambda _: None, kind=Kind.FOLLOW if self._has_events else Kind.CALL)
-        # A read from the start skips the gaps that dead records leave in the log, also after it has resumed.
-        self._skips_gaps = query.get("from") in (None, "start") and query.get("after") is None
         self._skips_trimmed = "skip_trimmed" in query
         self.earlier_trims = EarlierTrims()
         self.attempts = Attempts(nodes, self._request)
@@ -118,7 +116,8 @@ class Feed(Generic[T]):
             return
 
         trimmed = line["trimmed"]
-        if (self._skips_gaps and trimmed.get("gap")) or self.earlier_trims.absorbs(trimmed):
+        # Nodes up to 0.1.8 report the gaps that streams leave in the log.
+        if trimmed.get("gap") or self.earlier_trims.absorbs(trimmed):
             return
         if not self._skips_trimmed:
             raise Error("trimmed", "records were trimmed before they were read", details=trimmed)

@@ -7,7 +7,7 @@
 //! offset, on any node. [`Position`] maintains these invariants:
 //!
 //! - exactly the offsets `[from, until)` are delivered, in order, except for ranges reported by an
-//!   [`Item::Trimmed`];
+//!   [`Item::Trimmed`], and gaps that an [`Item::Progress`] passes;
 //! - the frames of a stream are contiguous. A gap, an overlap or a wrong checksum ends the
 //!   subscription with an error.
 
@@ -61,17 +61,18 @@ use crate::transport::CATCH_UP_BYTES;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Item {
-    /// Records with consecutive offsets. They directly follow the records of the previous item,
+    /// Records with consecutive offsets. They directly follow the previous item,
     /// except in a subscription to a topic or a prefix, which skips the log's other records.
     Records(Records),
-    /// The records `from..to` were deleted by a trim of the log or of their streams, or by
-    /// compaction. The next record has the offset `to`.
+    /// The records `from..to` were deleted by a trim of the log, or by a trim or the compaction of
+    /// the subscribed stream. The next record has the offset `to`.
     Trimmed { from: u64, to: u64 },
     /// The snapshot requested with [`Start::Snapshot`], delivered as the first item. The subscriber
     /// should replace its state with the snapshot. A newer snapshot is delivered if the subscriber
     /// falls so far behind that its next records are trimmed.
     Snapshot(SnapshotItem),
     /// A heartbeat: there are no new records, and all records before this offset were delivered.
+    /// In the whole log, it also passes the gaps that dropped, trimmed and compacted streams leave.
     Progress { next_offset: u64 },
     /// The subscription has caught up: it has delivered every record that the serving node knew to
     /// be committed.
@@ -613,7 +614,8 @@ impl SubscriptionTask {
             };
             self.progress = Instant::now();
 
-            let is_skipped_gap = self.options.skip_gaps && matches!(head, ItemHead::Gap { .. });
+            let skips_gaps = self.options.skip_gaps || self.options.stream.is_none();
+            let is_skipped_gap = skips_gaps && matches!(head, ItemHead::Gap { .. });
             let (item, bytes) = match head {
                 ItemHead::Frame { len } => match self.frame(&mut reader, len).await {
                     Ok(Some(item)) => (item, len),

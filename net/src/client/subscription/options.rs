@@ -21,9 +21,8 @@ pub struct SubscribeOptions {
     /// during the subscription are always reported: as [`Item::Trimmed`], or for a topic or a
     /// prefix as [`Item::StreamTrimmed`].
     pub skip_trimmed: bool,
-    /// Compaction leaves gaps in a stream, and trimming a single stream leaves gaps in the log. If
-    /// this is set, such gaps are reported as [`Item::Progress`] instead of [`Item::Trimmed`].
-    /// Trims of the whole log are still reported as trimmed.
+    /// Report the gaps that compaction leaves in a stream as [`Item::Progress`] instead of
+    /// [`Item::Trimmed`]. The gaps that streams leave in the whole log are always reported so.
     pub skip_gaps: bool,
     /// Read up to `until` (by default the current end offset), and further if a key would otherwise
     /// be missed. That happens if compaction replaces a record by a newer one beyond `until`. The

@@ -265,7 +265,9 @@ class Reader {
   async readNewest() {
     const { first_offset, next_offset } = this.source;
     const from = Math.max(first_offset, next_offset - this.limit, this.next ?? 0);
-    const added = from < next_offset ? await this.read({ from, until: next_offset }) : [];
+    // The newest offsets of the log may be gaps, which only the node can count back over.
+    const start = this.name == null && this.next == null ? -this.limit : from;
+    const added = from < next_offset ? await this.read({ from: start, until: next_offset }) : [];
     // The user paused during the request.
     if (!this.isFollowing) return;
     const gap = (added[0]?.offset ?? from) - (this.next ?? Infinity);

@@ -7,13 +7,14 @@ pub(crate) mod replay;
 pub(crate) mod source;
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use graven_frame::Frame;
 use graven_net::client::Records;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
 use graven_net::wall_clock::now_ms;
-use graven_node::handle::{Admitted, ClientFeed, Counted, NodeHandle, OwnFeed, ReadPosition, StreamFeed};
+use graven_node::handle::{Admitted, ClientFeed, Counted, OwnFeed, ReadPosition, StreamFeed};
 use graven_node::render::range::{From, Until, parse_from, parse_until};
 use graven_node::render::sets::{Place, Selection};
 use graven_node::render::{Preview, RecordId};
@@ -35,13 +36,16 @@ use super::work::flag;
 use crate::request::query::Query;
 
 pub(crate) const READ_BYTES: usize = 64 << 10;
+/// How long a live read of the log passes over a gap without telling its position.
+const GAP_SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// The query parameters of `GET /v1/log`.
 struct Range {
     from: From,
     /// Records with earlier timestamps are left out. This matters if `from` is in the future.
     since_ms: u64,
-    gaps: Gaps,
+    /// Whether the read began at the start, even if it has resumed since.
+    is_from_start: bool,
     /// Whether `until` is a time that had passed when the request arrived.
     is_until_past: bool,
     /// The id of the record before `from`. The read fails if that offset now holds a different
@@ -93,12 +97,7 @@ impl Range {
         let last = if is_live { events::last_id(parts, &mut query) } else { None };
         query.finish()?;
 
-        let gaps = match from {
-            From::Start => Gaps::Skipped,
-            _ if after.is_some() && source == Source::Log => Gaps::Marked,
-            _ => Gaps::Reported,
-        };
-
+        let is_from_start = from == From::Start;
         let mut resumed = None;
         if let Some(last) = last {
             let position = Position::after_event(&last).filter(|position| position.stream == 0 || source.is_stream());
@@ -110,7 +109,7 @@ impl Range {
         Ok(Range {
             from,
             since_ms,
-            gaps,
+            is_from_start,
             is_until_past: matches!(until, Some(Until::Time(ms)) if ms <= now_ms()),
             after: after.filter(|_| resumed.is_none()),
             until,
@@ -133,15 +132,15 @@ impl Range {
         };
         let until_ms = if let Some(Until::Time(ms)) = self.until { Some(ms) } else { None };
         let left = self.count.unwrap_or(u64::MAX);
-        ReadBounds { since_ms: self.since_ms, until, until_ms, is_at_end: false, left, gaps: self.gaps }
+        let reports_gaps = self.source != Source::Log && !self.is_from_start;
+        ReadBounds { since_ms: self.since_ms, until, until_ms, is_at_end: false, left, reports_gaps }
     }
 
-    /// The number of records, if this read asks for the last ones of some streams and no later
-    /// ones.
+    /// The number of records, if this read asks for the last ones and no later ones.
     fn tail(&self) -> Option<u64> {
         let ends_at_present = self.until.map_or(!self.is_live, |until| until == Until::End);
         match self.from {
-            From::Last(count) if ends_at_present && self.source != Source::Log => Some(count),
+            From::Last(count) if ends_at_present => Some(count),
             _ => None,
         }
     }
@@ -175,7 +174,7 @@ impl Range {
         }
 
         request.until = limits.until.filter(|_| self.tail().is_none());
-        let opened = by.read(source, self.position(&by.node, next), &request).await?;
+        let opened = by.read(source, self.position(next), &request).await?;
         if let Some(count) = self.tail() {
             // The feed has counted back from its own end, which may be beyond `next`.
             limits.until = Some(self.source.find(by).await?.next);
@@ -199,18 +198,15 @@ impl Range {
     }
 
     /// Where the read begins. `next` is the end of the source.
-    fn position(&self, node: &NodeHandle, next: u64) -> ReadPosition {
+    fn position(&self, next: u64) -> ReadPosition {
         if let Some(id) = self.after {
             return ReadPosition::After(id);
         }
 
-        // If the start is relative to the log's end, convert it to an offset here. The leader has
-        // already confirmed that the log ends at `next`, so this saves a second round trip.
+        // The leader has already confirmed that the log ends at `next`, so starting at that offset
+        // saves a second round trip.
         ReadPosition::At(match (&self.source, self.from) {
             (Source::Log, From::End) => StreamStart::Offset(next),
-            (Source::Log, From::Last(count)) => {
-                StreamStart::Offset(next.saturating_sub(count).max(node.log_first_offset().0))
-            }
             (_, from) => from.in_stream(),
         })
     }
@@ -281,7 +277,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     // Report compaction only in the response header: clients treat a `trimmed` line as data loss,
     // and stop.
     if may_have_gaps {
-        limits.gaps = Gaps::Skipped;
+        limits.reports_gaps = false;
     }
 
     let (kind, body) = if is_done {
@@ -328,31 +324,9 @@ struct ReadBounds {
     /// Whether the read has reached `until` or `until_ms`.
     is_at_end: bool,
     left: u64,
-    gaps: Gaps,
-}
-
-/// How a response shows the gaps that dead records of streams leave in the log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Gaps {
-    Skipped,
-    /// Like records that a trim of the log has taken.
-    Reported,
-    /// Likewise, but with the field `gap`. A request with `after` does not say whether its read
-    /// began at the start, so the client decides whether to skip them.
-    Marked,
-}
-
-impl Gaps {
-    /// The JSON that reports the missing offsets `from..to` of `feed`; `None` if they are skipped.
-    pub(crate) fn report(self, feed: &impl Feed, from: u64, to: u64) -> Option<String> {
-        match self {
-            Gaps::Skipped if feed.is_gap(from) => None,
-            Gaps::Marked if feed.is_gap(from) => {
-                Some(json!({"trimmed": {"from": from, "to": to, "gap": true}}).to_string())
-            }
-            _ => Some(trimmed(from, to)),
-        }
-    }
+    /// Whether a gap is reported like a trim. That is the only way to tell the reader of a stream
+    /// that compaction was turned on after the response began.
+    reports_gaps: bool,
 }
 
 impl ReadBounds {
@@ -562,6 +536,7 @@ impl RangeBody {
 
 impl ChunkSource for RangeBody {
     async fn next_chunk(&mut self) -> Option<Result<Bytes, BodyError>> {
+        let began = Instant::now();
         let mut out = Vec::new();
         while out.is_empty() {
             if self.limits.left == 0 {
@@ -612,11 +587,19 @@ impl ChunkSource for RangeBody {
                     }
                 }
                 FeedItem::Trimmed { from, to } => match (self.feed.trimmed_stream(), self.format) {
-                    (None, format) => {
-                        if let Some(report) = self.limits.gaps.report(&self.feed, from, to) {
-                            out = format.trimmed(report, to);
-                        }
+                    (None, format) if self.limits.reports_gaps || !self.feed.is_gap(from) => {
+                        out = format.trimmed(trimmed(from, to), to);
                         self.position.next = to;
+                    }
+                    (None, format) => {
+                        self.position.next = to;
+                        // A long gap in the log keeps the feed from sending heartbeats.
+                        if self.source == Source::Log
+                            && matches!(format, Format::Events(_))
+                            && began.elapsed() >= GAP_SILENCE_MAX
+                        {
+                            return Some(Ok(self.position.event().into()));
+                        }
                     }
                     (Some(name), Format::Lines(_)) => out = (self.selection.json_trimmed(name, to) + "\n").into(),
                     (Some(name), Format::Events(_)) => {

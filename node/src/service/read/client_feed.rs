@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use graven_net::server::{Failure, Feed, FeedItem};
 
+use super::drop_filter::DropFilter;
 use super::feeds::Source;
 use super::subscriptions::NodeFeed;
 use super::wait::Wait;
@@ -29,6 +30,8 @@ struct Reader {
     /// The source has no record between this offset and the reader's position. The two differ in a
     /// set of streams, whose readers pass the log's other records at different times.
     quiet_since: u64,
+    /// Set for a reader of the whole log.
+    filter: Option<DropFilter>,
 }
 
 /// A reader's own cursor.
@@ -69,7 +72,10 @@ pub(crate) trait Shareable: Source {
 
 impl ClientFeed {
     pub(crate) fn new(context: &NodeContext, own: OwnFeed) -> ClientFeed {
-        let reader = Reader { own, tails: Arc::clone(&context.tails), tail: None, quiet_since: 0 };
+        let source = with_feed!(&own, feed => feed.key());
+        let filter = (source == SourceKey::Log).then(|| DropFilter::new(context.log.dropped.clone()));
+
+        let reader = Reader { own, tails: Arc::clone(&context.tails), tail: None, quiet_since: 0, filter };
         ClientFeed { reader, wait: Wait::plain() }
     }
 
@@ -103,7 +109,7 @@ impl Feed for ClientFeed {
 
     fn is_gap(&self, from: u64) -> bool {
         match &self.reader.own {
-            OwnFeed::Log(feed) => feed.is_gap(from),
+            OwnFeed::Log(feed) => self.reader.filter.as_ref().is_some_and(DropFilter::is_at_gap) || feed.is_gap(from),
             OwnFeed::Stream(feed) => feed.is_at_gap,
             OwnFeed::Set(_) => false,
         }
@@ -114,8 +120,9 @@ impl Feed for ClientFeed {
     }
 }
 
-impl Source for Reader {
-    async fn read(&mut self, max_bytes: usize) -> Result<Option<FeedItem>, Failure> {
+impl Reader {
+    /// Reads the next item from the tail or with the reader's own cursor.
+    async fn read_unfiltered(&mut self, max_bytes: usize) -> Result<Option<FeedItem>, Failure> {
         let tail = self.tail.as_mut();
         let item = with_feed!(&mut self.own, feed => read(&mut **feed, tail, self.quiet_since, max_bytes).await?);
 
@@ -130,6 +137,34 @@ impl Source for Reader {
                 self.quiet_since = self.next_offset();
             }
             _ => {}
+        }
+        Ok(item)
+    }
+}
+
+impl Source for Reader {
+    async fn read(&mut self, max_bytes: usize) -> Result<Option<FeedItem>, Failure> {
+        if let Some(filter) = &mut self.filter {
+            // Hidden records never fill a socket, so nothing else would let other clients run.
+            if filter.is_at_gap() && filter.is_empty() {
+                tokio::task::yield_now().await;
+            }
+            if let Some(item) = filter.pop() {
+                return Ok(Some(item));
+            }
+        }
+
+        let from = self.next_offset();
+        let item = self.read_unfiltered(max_bytes).await?;
+        if let Some(filter) = &mut self.filter
+            && let Some(FeedItem::Frames(frames)) = &item
+            && filter.absorb(frames, from)?
+        {
+            // The tail's text has the hidden records too.
+            if let Some(tail) = &mut self.tail {
+                tail.release();
+            }
+            return Ok(filter.pop());
         }
         Ok(item)
     }

@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::client_feed::Shareable;
 use super::feeds::{Reading, Source, check_not_diverged, check_within_log};
+use super::last_records;
 use super::wait::Wait;
 use crate::context::readers::Counted;
 use crate::context::space_state::SpaceState;
@@ -35,7 +36,8 @@ use crate::requests::refused::unreadable;
 /// How long a reader waits for the trim that explains a missing record, before its read fails.
 const TRIM_WAIT: Duration = Duration::from_secs(1);
 
-/// Reads committed frames for a subscription.
+/// Reads committed frames, including those of dropped streams. Clients read through a
+/// [`ClientFeed`](super::client_feed::ClientFeed), which hides those.
 #[derive(Debug)]
 pub struct NodeFeed {
     log: Log,
@@ -173,7 +175,7 @@ pub(crate) async fn start_offset(
     Ok(match start {
         StreamStart::Beginning => first_offset,
         StreamStart::End => end,
-        StreamStart::Last(count) => end.saturating_sub(count).max(first_offset),
+        StreamStart::Last(count) => last_records::find(context, first_offset..end, count).await?,
         StreamStart::Offset(offset) => LogOffset(offset),
         StreamStart::Time(ms) => {
             let reader = storage.records.clone();

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use graven_net::server::LeaderView;
 use graven_raft::{NodeId, Role};
 use graven_replica::features::snapshots::table::SnapshotCatalogue;
+use graven_replica::features::streams::table::DroppedRecords;
 use graven_replica::membership::Members;
 use graven_replica::{LogOffset, Replica, View};
 use tokio::sync::watch;
@@ -28,6 +29,7 @@ pub(super) struct Publisher {
     keys_revision: watch::Sender<u64>,
     lock_changes: watch::Sender<u64>,
     history: watch::Sender<u64>,
+    dropped: watch::Sender<Arc<DroppedRecords>>,
     stream_followers: Arc<StreamFollowers>,
     stream_changes: Arc<StreamChanges>,
     readers: Arc<Readers>,
@@ -49,6 +51,7 @@ pub(crate) struct Published {
     pub(crate) keys_revision: watch::Receiver<u64>,
     pub(crate) lock_changes: watch::Receiver<u64>,
     pub(crate) history: watch::Receiver<u64>,
+    pub(crate) dropped: watch::Receiver<Arc<DroppedRecords>>,
     pub(crate) stream_followers: Arc<StreamFollowers>,
     pub(crate) stream_changes: Arc<StreamChanges>,
     pub(crate) readers: Arc<Readers>,
@@ -72,6 +75,7 @@ impl Publisher {
             keys_revision: watch::Sender::new(replica.keys().revision()),
             lock_changes: watch::Sender::new(replica.locks().counter()),
             history: watch::Sender::new(replica.histories().current()),
+            dropped: watch::Sender::new(dropped_records(replica)),
             stream_followers: Arc::default(),
             stream_changes: Arc::default(),
             readers: Arc::default(),
@@ -90,6 +94,7 @@ impl Publisher {
             keys_revision: self.keys_revision.subscribe(),
             lock_changes: self.lock_changes.subscribe(),
             history: self.history.subscribe(),
+            dropped: self.dropped.subscribe(),
             stream_followers: Arc::clone(&self.stream_followers),
             stream_changes: Arc::clone(&self.stream_changes),
             readers: Arc::clone(&self.readers),
@@ -105,6 +110,9 @@ impl Publisher {
         let changed = replica.take_changed_streams();
         let streams = replica.streams();
         let view = replica.view();
+        if changed.as_ref().is_none_or(|ids| !ids.is_empty() && streams.has_dropped_since(&self.dropped.borrow())) {
+            self.dropped.send_replace(dropped_records(replica));
+        }
         self.stream_changes.publish(changed.as_ref(), streams, LogOffset(view.next_offset));
         self.stream_followers.publish(changed, |id| streams.get(id).cloned());
         self.readers.has_unsynced_commits.store(view.commit_index > view.readable_index, Ordering::Release);
@@ -209,6 +217,10 @@ pub(super) fn leader_view(replica: &Replica) -> LeaderView {
         leader: member.map(|member| member.name.clone()),
         address: member.map(|member| member.client_address.clone()),
     }
+}
+
+fn dropped_records(replica: &Replica) -> Arc<DroppedRecords> {
+    Arc::new(replica.streams().dropped_records(LogOffset(replica.view().next_offset)))
 }
 
 fn send_if_changed(channel: &watch::Sender<u64>, number: u64) {

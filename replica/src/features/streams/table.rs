@@ -13,6 +13,7 @@
 //! Commands: `super::entry`. Checkpoint format: `snapshot/FORMAT.md`.
 
 mod append;
+mod dropped;
 mod hidden;
 mod kept;
 mod outage;
@@ -31,6 +32,8 @@ use graven_protocol::topics::partition_name;
 use graven_raft::Index;
 
 pub(crate) use self::append::{StreamAppend, each_append};
+pub use self::dropped::DroppedRecords;
+use self::dropped::LiveStreams;
 use super::entry::commands_of;
 pub use super::entry::{NewStream, StreamCommand, Topic, encode_excluded};
 pub(crate) use super::entry::{changes_streams, encode_commands};
@@ -223,6 +226,7 @@ fn reorder<K: Ord + Copy>(
 pub struct Streams {
     latest: Rows,
     visible: Rows,
+    live: LiveStreams,
     /// Changes that readers cannot see yet, in log order.
     pending: VecDeque<Change>,
     /// Jumps of the stream id counter that readers cannot see yet, each with the log entry's index
@@ -271,6 +275,7 @@ impl Default for Streams {
         Streams {
             latest: Rows::default(),
             visible: Rows::default(),
+            live: LiveStreams::default(),
             pending: VecDeque::new(),
             lifted: VecDeque::new(),
             summary: Summary::default(),
@@ -697,6 +702,7 @@ impl LogTable for Streams {
             && let Some(Change { id, row, .. }) = self.pending.pop_front()
         {
             self.note_dropped(id, row.as_deref());
+            self.live.note(id, row.as_ref());
             let is_hidden = row.as_ref().is_some_and(|row| row.is_hidden());
             self.visible.set(id, row);
             if let Some(changed) = self.changed.as_mut().filter(|_| !is_hidden) {
@@ -758,6 +764,7 @@ impl LogTable for Streams {
         for (id, row) in rows.by_id.iter() {
             self.summary.replace(*id, None, Some(row));
         }
+        self.live = LiveStreams::of(&rows);
         self.latest = rows.clone();
         self.visible = rows;
         self.drops_until = None;

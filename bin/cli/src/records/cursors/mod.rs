@@ -3,7 +3,7 @@
 pub(crate) mod topic;
 
 use clap::{Args, Subcommand};
-use graven_net::client::{Client, Consistency, CursorInfo, Item, Start, StreamCursor, Unfinished};
+use graven_net::client::{Client, Consistency, CursorInfo, Item, Start, StreamCursor, SubscribeOptions, Unfinished};
 use graven_net::tls::UnixTime;
 use graven_net::wall_clock::now_ms;
 use graven_node::render::range::{From, parse_from};
@@ -215,7 +215,10 @@ impl AnyCursor {
 
         let oldest = offset.max(bounds.first_offset);
         if oldest < bounds.next_offset {
-            let mut records = client.subscribe(Start::Offset(oldest)).await?;
+            // The rest of the log may be a gap.
+            let mut options = SubscribeOptions::new(Start::Offset(oldest));
+            options.until = Some(bounds.next_offset);
+            let mut records = client.subscribe_with(options).await?;
             while let Some(item) = records.next().await {
                 if let Item::Records(records) = item? {
                     info.lag_ms = records.iter().next().map_or(0, |first| now_ms().saturating_sub(first.timestamp));

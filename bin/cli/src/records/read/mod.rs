@@ -307,7 +307,7 @@ async fn follow(
         source.check_id(id, global).await?;
     }
 
-    let Some(plan) = plan(args, source.offsets.clone())? else { return Ok(()) };
+    let Some(plan) = plan(args, &source)? else { return Ok(()) };
     let mut options = SubscribeOptions::new(plan.start);
     options.until = plan.until;
     options.skip_trimmed = args.skip_trimmed;
@@ -315,10 +315,10 @@ async fn follow(
     // compaction, and there may be many gaps. The records before a future start are no gap.
     let may_start_later = args.follow && matches!(args.from, From::Time(_));
     printer.notes_gap = source.stream.is_some() && !args.is_set() && !may_start_later;
-    options.skip_gaps = args.from == From::Start || source.stream.is_some() || !printer.is_json();
+    options.skip_gaps = true;
 
     if let From::Last(count) = args.from
-        && !source.knows_first
+        && (source.has_leader || !source.knows_first)
     {
         options.start = Start::Last(count);
         // The node counts back from the end that it has then, which may be beyond `plan.until`.
@@ -465,15 +465,16 @@ struct Plan {
     until: Option<u64>,
 }
 
-/// Converts `--from` and `--until` to offsets, given the range of existing offsets `known`. Returns
+/// Converts `--from` and `--until` to offsets, given the existing offsets of `source`. Returns
 /// `None` if there is nothing to read. Whether the start offset was trimmed is left to the node to
 /// check.
-fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
-    let Range { start: first, end: next } = known;
+fn plan(args: &Read, source: &Source<'_>) -> CliResult<Option<Plan>> {
+    let Range { start: first, end: next } = source.offsets;
     let offset = match args.from {
         From::Start => first,
         From::End => next,
-        From::Last(1..) if args.is_set() => first,
+        // Only the node can count back over other streams' records, or over gaps in the log.
+        From::Last(1..) if args.is_set() || (args.stream.is_none() && source.has_leader) => first,
         From::Last(count) => next.saturating_sub(count).max(first),
         From::Offset(offset) if offset > next => {
             let message = format!(

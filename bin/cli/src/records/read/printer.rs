@@ -25,7 +25,7 @@ pub(super) struct Printer {
     pub(super) left: u64,
     /// The offset after the last received record.
     pub(super) next: u64,
-    /// In a read of the last records of streams: their end when the command began. It applies only
+    /// In a read of the last records: their end when the command began. It applies only
     /// once the read has caught up.
     pub(super) tail_end: Option<u64>,
     /// Whether to tell the user about the next gap in the offsets. True only when a single stream
@@ -102,7 +102,7 @@ impl Printer {
         Ok(())
     }
 
-    pub(super) fn is_json(&self) -> bool {
+    fn is_json(&self) -> bool {
         self.format == Format::Json
     }
 

@@ -32,7 +32,7 @@ pub(super) struct Source<'a> {
     pub(super) knows_first: bool,
     /// The node to ask, if `--node` is given or if the cluster has no leader.
     node: Option<String>,
-    has_leader: bool,
+    pub(super) has_leader: bool,
 }
 
 impl<'a> Source<'a> {
