@@ -227,6 +227,16 @@ def verify_large_commit(test: Test, topic: str) -> None:
         test.notes.append(f"{count} MB committed in {took_s:.1f} s with {extra_mib} MiB more memory")
 
 
+def verify_time_to_live(test: Test, topic: str) -> None:
+    """A topic does not expire under an open transaction, whose commit would leave the records out."""
+    producer = Producer(wire.leader(test, topic), topic, "patient")
+    equal([producer.begin(), producer.produce(b"a")], [0, (0, 0)], "a staged batch")
+    test.cluster.graven("stream", "set", topic, "--ttl=2s")
+    test.cluster.graven("stream", "create", "idle", "--ttl=3s")
+    test.wait("the expiry", lambda: not test.cluster.graven("stream", "info", "idle", check=False))
+    equal([producer.end(True), stored(test, topic)], [0, ["a"]], "a commit after the time to live")
+
+
 def check_transactions(test: Test) -> None:
     # Elections would close connections, which this check does not expect.
     test.connect(needs_graven=True, settings=["raft.election_ms=1000"])
@@ -238,6 +248,7 @@ def check_transactions(test: Test) -> None:
     verify_offsets_and_ends(test, producer)
     verify_delayed_requests(test, producer)
     verify_timeout(test, topic)
+    verify_time_to_live(test, wire.create(test, f"{topic}-expiring"))
 
     equal([producer.begin(), producer.produce(b"d")], [0, (0, 3)], "a transaction before an election")
     verify_reports(test)

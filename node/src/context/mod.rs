@@ -28,6 +28,7 @@ pub(crate) mod state_requests;
 mod storage;
 pub(crate) mod stream_changes;
 pub(crate) mod stream_followers;
+pub(crate) mod stream_uses;
 pub(crate) mod tails;
 pub(crate) mod topic_waiters;
 pub(crate) mod uploads;
@@ -64,6 +65,7 @@ use self::state_requests::StateRequests;
 pub(crate) use self::storage::Storage;
 use self::stream_changes::StreamChanges;
 use self::stream_followers::StreamFollowers;
+use self::stream_uses::StreamUses;
 use self::tails::Tails;
 use self::topic_waiters::TopicWaiters;
 use self::uploads::Uploads;
@@ -232,6 +234,7 @@ pub(crate) struct StreamsState {
     /// topic or a stream name prefix.
     pub(crate) set_budget: Budget,
     pub(crate) known: KnownStreams,
+    pub(crate) uses: StreamUses,
     /// Progress of this node's search, as leader, for the oldest record that is still needed.
     pub(crate) log_front: Mutex<Front>,
 }
@@ -242,7 +245,14 @@ impl StreamsState {
         changes: Arc<StreamChanges>,
         set_budget: Budget,
     ) -> StreamsState {
-        StreamsState { followers, changes, set_budget, known: KnownStreams::default(), log_front: Mutex::default() }
+        StreamsState {
+            followers,
+            changes,
+            set_budget,
+            known: KnownStreams::default(),
+            uses: StreamUses::default(),
+            log_front: Mutex::default(),
+        }
     }
 }
 

@@ -39,6 +39,7 @@ pub use super::context::archive_state::ArchiveSummary;
 pub use super::context::peer_status::{CommitStall, Peers};
 pub use super::context::readers::{Counted, Headcount};
 pub use super::context::stream_followers::Following;
+pub use super::context::stream_uses::InUse;
 pub use super::errors::StartError;
 use super::metrics::Stat;
 pub use super::service::status::fields::shared_settings;

@@ -122,6 +122,7 @@ impl NodeThreads {
             service::staged::copy::start(&context);
             service::scheduled::start(&context);
             service::streams::retention::start(&context);
+            service::streams::ttl::start(&context);
             service::access::audit::start(&context);
             service::storage::space::start(&context);
             certificate::maybe_start(&context);

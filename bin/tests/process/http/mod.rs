@@ -26,6 +26,7 @@ mod stream_sets;
 mod topic_work;
 mod topics;
 mod transactions;
+mod ttl;
 mod work;
 
 use std::io::{BufRead, BufReader};

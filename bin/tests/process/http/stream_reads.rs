@@ -277,21 +277,3 @@ fn a_reader_that_has_missed_nothing_resumes_after_a_trimmed_record() {
     dev.run(&["trim", "--before", "2"]).expect(0);
     check(&[], "");
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_read_of_any_partition_counts_for_the_time_to_live_of_its_topic() {
-    if !has_curl() {
-        return;
-    }
-    let dev = Dev::start(1, &[]);
-    dev.run(&["stream", "create", "chat", "--ttl", "30s", "--partitions", "2"]).expect(0);
-    let (url, partition) =
-        (format!("localhost:{}/v1/stream/chat/1", dev.base_port + 2), connect(&dev.client).await.stream("chat/1"));
-    let used_ms = async || partition.info().await.expect("answered").expect("the topic has not expired").used_ms;
-    let created_ms = used_ms().await;
-    // A read is recorded once a tenth of the time to live has passed.
-    while used_ms().await == created_ms {
-        curl(&[&url]).expect(200);
-        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-    }
-}

@@ -209,7 +209,6 @@ impl Events {
                         continue;
                     }
                     FeedItem::Progress { .. } => {
-                        self.reader.touch().await;
                         if Instant::now() < quiet_until {
                             continue;
                         }

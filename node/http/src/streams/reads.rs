@@ -10,13 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::Frame;
-use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Request, Start, SubscribeRequest};
-use graven_net::wall_clock::{now_ms, since_epoch};
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Start, SubscribeRequest};
+use graven_net::wall_clock::since_epoch;
 use graven_node::handle::{Admitted, ClientFeed, OwnFeed, ReadPosition, StreamFeed, json_element};
-use graven_protocol::access::Access;
 use graven_protocol::positions::ReadSource;
 use graven_protocol::streams::{StreamInfo, StreamStart};
-use graven_protocol::topics::split_partition;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
@@ -166,16 +164,6 @@ impl ReadParameters {
     }
 }
 
-/// The time to live of a stream. For a partition, this is the time to live of its topic.
-async fn time_to_live(by: &Admitted, info: &StreamInfo) -> Option<u32> {
-    match split_partition(&info.name) {
-        (topic, number @ 1..) if info.attributes.ttl_seconds.is_none() => {
-            by.cached_partition(topic, number, Access::Read).await.ok()?.topic.info.attributes.ttl_seconds
-        }
-        _ => info.attributes.ttl_seconds,
-    }
-}
-
 pub(crate) async fn answer(
     port: &HttpPort,
     by: &Admitted,
@@ -194,15 +182,9 @@ pub(crate) async fn answer(
         position.check(by, &info).await?;
     }
 
-    let mut reader = Reader {
-        by: by.clone(),
-        live: Arc::clone(&port.live),
-        id: info.id,
-        ttl: time_to_live(by, &info).await,
-        used_ms: info.used_ms,
-        may_have_gaps: Arc::default(),
-    };
-    reader.touch().await;
+    // A read without new messages opens no feed, but is a use of the stream too.
+    let _in_use = by.node.use_stream(info.id);
+    let reader = Reader { by: by.clone(), live: Arc::clone(&port.live), id: info.id, may_have_gaps: Arc::default() };
     let warning = partition_warning(by, &name).await;
 
     let mut attempts = BEGINNING_ATTEMPTS;
@@ -268,9 +250,6 @@ pub(crate) struct Reader {
     pub(crate) by: Admitted,
     live: Arc<LiveEvents>,
     id: u64,
-    ttl: Option<u32>,
-    /// When the stream was last used, as far as this reader knows, in milliseconds since 1970.
-    used_ms: u64,
     /// This flag is set when the reader opens a compacted stream, whose offsets may have gaps.
     may_have_gaps: Arc<AtomicBool>,
 }
@@ -278,19 +257,6 @@ pub(crate) struct Reader {
 impl Reader {
     pub(crate) fn position(&self, next: u64) -> Position {
         Position::new(&self.by.node, self.id, next)
-    }
-
-    /// Restarts the stream's idle timeout (TTL), if it has one. Sends at most one request per tenth
-    /// of the TTL.
-    pub(crate) async fn touch(&mut self) {
-        let Some(ttl) = self.ttl else { return };
-        let now = now_ms();
-        if now.saturating_sub(self.used_ms) >= u64::from(ttl) * 100 {
-            self.used_ms = now;
-            // Best effort: if this request fails, a later `touch` repeats it well before the stream
-            // expires.
-            let _ = self.by.request(&Request::TouchStream { id: self.id }).await;
-        }
     }
 
     async fn open(&self, from: u64, until: Option<u64>) -> Result<ClientFeed, Failure> {
@@ -388,7 +354,7 @@ impl Reader {
 
     /// Answers a long poll. If the text read so far ends in the middle of a UTF-8 character, waits
     /// briefly for the remaining bytes.
-    async fn wait(&mut self, info: &StreamInfo, from: u64, cursor: Option<u64>) -> Result<Response<Body>, HttpError> {
+    async fn wait(&self, info: &StreamInfo, from: u64, cursor: Option<u64>) -> Result<Response<Body>, HttpError> {
         let mut feed = self.open(from, None).await?;
         let mut until = Instant::now() + LONG_POLL_MAX;
         let mut messages = Messages::new(Kind::of(info), from);
@@ -418,7 +384,6 @@ impl Reader {
                 Ok(FeedItem::Trimmed { .. } | FeedItem::End(_)) if messages.next > from => break,
                 Ok(FeedItem::Trimmed { to, .. }) => return Err(trimmed(to).into()),
                 Ok(FeedItem::End(failure)) => return Err(failure.into()),
-                Ok(FeedItem::Progress { .. }) if messages.next == from => self.touch().await,
                 Ok(FeedItem::Progress { .. } | FeedItem::Done | FeedItem::CaughtUp { .. }) => {}
                 Err(_) => break,
             }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use graven_net::tls::Access;
-use graven_node::handle::{BudgetCharge, NodeHandle, Partition, Reading, StreamReads, Wait};
+use graven_node::handle::{BudgetCharge, InUse, NodeHandle, Partition, Reading, StreamReads, Wait};
 use graven_replica::StreamOffset;
 use tokio::time::{Instant, timeout_at};
 
@@ -187,6 +187,10 @@ impl Readers {
         let mut lookup = session.lookup();
         self.find_names(session, &mut lookup, &mut topics).await;
         let readers = self.readers(session, &mut lookup, &reads, &topics, max_bytes).await;
+        let mut topic_ids: Vec<u64> = readers.iter().flatten().map(|reader| reader.topic_id).collect();
+        topic_ids.dedup();
+        let _in_use: Vec<InUse> = topic_ids.into_iter().map(|id| session.port.node.use_stream(id)).collect();
+
         let max_bytes = self.reserve_answer(session, &readers, max_bytes);
         let mut answer = FetchResponse::new(readers, max_bytes);
         match unsynced_ends {

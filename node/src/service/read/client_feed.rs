@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use graven_net::server::{Failure, Feed, FeedItem};
+use graven_protocol::stream_sets::StreamSet;
 
 use super::drop_filter::DropFilter;
 use super::feeds::Source;
 use super::subscriptions::NodeFeed;
 use super::wait::Wait;
 use crate::context::NodeContext;
+use crate::context::stream_uses::InUse;
 use crate::context::tails::{Batch, Bookmark, Encode, SourceKey, Tail, Tails};
 use crate::render::sets::Selection;
 use crate::service::streams::feed::StreamFeed;
@@ -20,6 +22,8 @@ use crate::service::streams::set_feed::SetFeed;
 pub struct ClientFeed {
     reader: Reader,
     wait: Wait,
+    /// Keeps a stream or topic with a time to live from expiring.
+    _in_use: Option<InUse>,
 }
 
 #[derive(Debug)]
@@ -74,9 +78,15 @@ impl ClientFeed {
     pub(crate) fn new(context: &NodeContext, own: OwnFeed) -> ClientFeed {
         let source = with_feed!(&own, feed => feed.key());
         let filter = (source == SourceKey::Log).then(|| DropFilter::new(context.log.dropped.clone()));
+        let in_use = match source {
+            SourceKey::Stream { id, .. } | SourceKey::Set { set: StreamSet::Topic { id, .. }, .. } => {
+                Some(context.streams.uses.begin(id))
+            }
+            SourceKey::Log | SourceKey::Set { .. } => None,
+        };
 
         let reader = Reader { own, tails: Arc::clone(&context.tails), tail: None, quiet_since: 0, filter };
-        ClientFeed { reader, wait: Wait::plain() }
+        ClientFeed { reader, wait: Wait::plain(), _in_use: in_use }
     }
 
     /// Makes this a live read, which takes turns and ends if the node lags.

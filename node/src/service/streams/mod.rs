@@ -8,6 +8,7 @@ pub(crate) mod fork;
 pub(crate) mod reads;
 pub(crate) mod retention;
 pub(crate) mod set_feed;
+pub(crate) mod ttl;
 pub(crate) mod types;
 
 use std::sync::Arc;

@@ -262,6 +262,7 @@ impl Execute for FinishWork {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Finished, Refused> {
         let FinishWork { cursor, hold, offsets, report } = self;
         let stream = stream_of(&context.log, caller, &cursor).await?;
+        let _in_use = context.streams.uses.begin(stream.info.id);
 
         let is_failure = matches!(report, Report::Fail(_));
         let report = CursorChange::Report { hold, offsets: stream_offsets(offsets), report };
@@ -293,6 +294,7 @@ fn unblock(context: &NodeContext, key: CursorKey) -> BoxFuture<'_, Result<(), Fa
 /// at the deadline `until`.
 pub(super) async fn wait(context: &NodeContext, stream: &Stream, name: &str, until: Instant) -> Result<bool, Failure> {
     let key = (stream.info.id, name.to_owned());
+    let _in_use = context.streams.uses.begin(stream.info.id);
     let mut followed = follow(context, stream.info.id).await?;
     while Instant::now() < until {
         let key = key.clone();

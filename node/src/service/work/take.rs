@@ -71,6 +71,10 @@ fn serve<'a>(
             QueueKind::Stream => Source::Stream(stream_of(&context.log, caller, &cursor).await?),
             QueueKind::Topic => Source::Topic(TopicCursor::open(context, caller, &cursor).await?),
         };
+        let _in_use = context.streams.uses.begin(match &source {
+            Source::Stream(stream) => stream.info.id,
+            Source::Topic(topic) => topic.key.0,
+        });
         let worker = Worker { context, caller, source, cursor: &cursor.name, terms: of_caller(terms, caller), order };
 
         let reply = worker.take().await?;

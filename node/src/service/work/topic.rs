@@ -80,6 +80,7 @@ impl<'a> TopicCursor<'a> {
             return Ok(None);
         }
 
+        let _in_use = self.context.streams.uses.begin(self.key.0);
         let line = self.context.work.topic_waiters.line(&self.key);
         let wait = async {
             let mut first = Arc::clone(&line).lock_owned().await;

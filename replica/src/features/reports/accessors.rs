@@ -22,6 +22,12 @@ impl Replica {
         &self.tables.streams
     }
 
+    /// The timestamp of the log's last entry.
+    #[must_use]
+    pub fn last_timestamp_ms(&self) -> u64 {
+        self.ctx.log.last().timestamp_ms
+    }
+
     /// Ids of the streams with changes that became visible to readers since the last call; `None`
     /// if any stream may have changed.
     pub fn take_changed_streams(&mut self) -> Option<std::collections::HashSet<u64>> {

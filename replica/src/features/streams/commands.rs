@@ -346,7 +346,7 @@ impl Queue for StreamQueue {
 
         let ctx = &mut *leader.ctx;
         let cursors = (ctx.feature_level() >= PACKED_LEVEL).then(|| tables.stream_cursors.latest());
-        let mut validator = Validator { cursors, ..Validator::new(streams) };
+        let mut validator = Validator { cursors, time_ms, ..Validator::new(streams) };
         let undone = self.new_streams.draft(tables, &mut draft);
         for id in &undone {
             validator.accept(StreamCommand::Drop(*id), &mut commands);
@@ -357,7 +357,7 @@ impl Queue for StreamQueue {
             if commands.len() >= commands_max {
                 break;
             }
-            validator.accept(topics::expire(streams, id, time_ms), &mut commands);
+            validator.accept(topics::expire(tables, id, time_ms), &mut commands);
         }
         self.last_id = streams.last_id();
 
@@ -446,6 +446,7 @@ struct Validator<'a> {
     /// The cursor table, needed to check whether a stream may be compacted. `None` unless the
     /// feature level allows compaction.
     cursors: Option<&'a StreamCursors>,
+    time_ms: u64,
     gone: HashSet<u64>,
     closed: HashSet<u64>,
     /// The names of the streams that this log entry creates or changes.
@@ -462,6 +463,7 @@ impl Validator<'_> {
         Validator {
             streams,
             cursors: None,
+            time_ms: 0,
             gone: HashSet::new(),
             closed: HashSet::new(),
             changed: HashSet::new(),
@@ -634,7 +636,12 @@ impl Validator<'_> {
             | StreamCommand::Set { id, changes: StreamChanges { ttl_seconds: Some(_), .. } } => {
                 check_whole(self.streams, self.find(*id)?)?;
             }
-            StreamCommand::Touch(id) | StreamCommand::Set { id, .. } => drop(self.find(*id)?),
+            StreamCommand::Set { id, .. } => drop(self.find(*id)?),
+            StreamCommand::Touch(id) => {
+                if self.time_ms < self.find(*id)?.next_touch_ms() {
+                    return Ok(Some(Answer::StreamChanged));
+                }
+            }
             StreamCommand::Trim { id, before } => {
                 let found = self.find(*id)?;
                 if *before > found.next_offset() {
@@ -746,47 +753,4 @@ impl Command for CreateHidden {
 }
 
 #[cfg(test)]
-mod tests {
-    use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
-    use graven_protocol::topics::{ChangeTopic, Settings};
-
-    use super::*;
-    use crate::tables::table::LogTable as _;
-
-    #[test]
-    fn the_last_quarter_of_the_streams_is_left_for_other_callers() {
-        let [greedy, modest] = ["greedy", "modest"].map(|name| Submitter::new(name.into(), false));
-        let create = |number: usize| {
-            StreamCommand::Create(NewStream { name: number.to_string(), owner: greedy.owner, ..NewStream::default() })
-        };
-        let body =
-            Body::from_chunks(vec![encode_commands(&Vec::from_iter((0..STREAMS_MAX / 4 * 3).map(create))).into()]);
-        let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
-        let (crc, mut streams) = (body.crc(), Streams::default());
-        streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
-        let validate = |by: &Submitter| Validator::new(&streams).validate(by, &create(STREAMS_MAX));
-        let refused = format!("{:?}", validate(&greedy));
-        assert!(refused.contains("greedy has used up its share of 6250 streams"), "{refused}");
-        assert_eq!((validate(&modest), validate(&"admin".into())), (Ok(None), Ok(None)));
-    }
-
-    #[test]
-    fn a_caller_without_room_can_replace_the_settings_of_its_topic_but_not_add_to_them() {
-        let by = Submitter::new("greedy".into(), false);
-        let settings = |value: &str| Settings::from([("retention.ms".to_owned(), value.to_owned())]);
-        let first = NewStream { name: "topic".to_owned(), owner: by.owner, ..NewStream::default() };
-        let mut streams = Streams::default();
-        let commands = topics::create(&streams, first, Topic { partitions: 1, settings: settings("900") });
-        let body = Body::from_chunks(vec![encode_commands(&commands.expect("valid")).into()]);
-        let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
-        let crc = body.crc();
-        streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
-        let id = streams.latest_named("topic").expect("created").info.id;
-        let is_accepted = |value| {
-            let mut validator = Validator { growth: STREAM_BYTES.limit, ..Validator::new(&streams) };
-            let change = ChangeTopic { id, settings: Some(settings(value)), ..ChangeTopic::default() };
-            validator.topic(&by, TopicCommand::Change(change), &mut Vec::new()).is_ok()
-        };
-        assert_eq!(["100", "1000"].map(is_accepted), [true, false]);
-    }
-}
+mod tests;

@@ -18,3 +18,4 @@ pub mod stamps;
 pub mod table;
 pub mod tombstones;
 pub mod trim;
+mod ttl;

@@ -10,6 +10,7 @@ use graven_protocol::streams::{StreamAttributes, is_stream_name};
 use graven_protocol::topics::{ChangeTopic, HAS_GROWN, PARTITIONS_MAX, SETTINGS_BYTES_MAX, Settings, partition_name};
 
 use crate::effect::Rejection;
+use crate::features::list::Tables;
 use crate::features::streams::partitions::{check_whole, others};
 use crate::features::streams::schedule::has_waiting;
 use crate::features::streams::table::{NewStream, Stream, StreamCommand, Streams, Topic};
@@ -114,12 +115,16 @@ pub(crate) fn for_partitions(streams: &Streams, command: &StreamCommand) -> Vec<
 
 /// The command that drops a stream whose time to live has expired. A topic's time to live is
 /// tracked only in partition 0, so the topic may still be in use. The command restarts the time to
-/// live instead if another partition was used more recently, or if scheduled records are waiting.
-pub(crate) fn expire(streams: &Streams, id: u64, time_ms: u64) -> StreamCommand {
+/// live instead if another partition was used more recently, or if scheduled records or those of an
+/// open transaction are waiting.
+pub(crate) fn expire(tables: &Tables, id: u64, time_ms: u64) -> StreamCommand {
+    let streams = &tables.streams;
+    let is_staged = |id| tables.transactional_ids.latest().has_batches_for(id);
     let is_used = streams.latest(id).is_some_and(|first| {
         let has_time = first.info.attributes.expires_ms.is_none_or(|expires| expires > time_ms);
-        let is_other_used = others(streams, id).any(|other| other.info.used_ms > first.info.used_ms);
-        has_time && (is_other_used || has_waiting(streams, id))
+        let is_other_used =
+            others(streams, id).any(|other| other.info.used_ms > first.info.used_ms || is_staged(other.info.id));
+        has_time && (is_other_used || is_staged(id) || has_waiting(streams, id))
     });
     if is_used { StreamCommand::Touch(id) } else { StreamCommand::Drop(id) }
 }

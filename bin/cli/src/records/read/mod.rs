@@ -307,7 +307,10 @@ async fn follow(
         source.check_id(id, global).await?;
     }
 
-    let Some(plan) = plan(args, &source)? else { return Ok(()) };
+    let Some(plan) = plan(args, &source)? else {
+        source.read_nothing(global).await;
+        return Ok(());
+    };
     let mut options = SubscribeOptions::new(plan.start);
     options.until = plan.until;
     options.skip_trimmed = args.skip_trimmed;

@@ -171,6 +171,17 @@ impl<'a> Source<'a> {
         })
     }
 
+    /// Opens a read of no records, so that polling an idle stream counts as use for its time to
+    /// live. Best effort.
+    pub(super) async fn read_nothing(&self, global: &Global) {
+        if self.stream.is_some() && self.has_leader {
+            let mut options = SubscribeOptions::new(Start::Offset(self.offsets.end));
+            options.until = Some(self.offsets.end);
+            options.skip_trimmed = true;
+            let _ = tokio::time::timeout(LEADER_PATIENCE, self.subscribe(options, Vec::new(), global)).await;
+        }
+    }
+
     /// Asks a node to confirm that `id` identifies a record of the log or streams being read. Works
     /// even if that record has been trimmed.
     pub(super) async fn check_id(&self, id: RecordId, global: &Global) -> CliResult {
