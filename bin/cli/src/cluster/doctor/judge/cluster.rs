@@ -176,7 +176,7 @@ fn archive(cluster: &ClusterFacts, found: &mut Findings) {
             "not_compacted",
             None,
             what,
-            "`graven stream set NAME --compact` lets replaced records go",
+            "`graven stream set NAME --compact` lets replaced records go; add `--keep` if NAME has no retention",
         );
     }
 }
