@@ -84,12 +84,7 @@ impl Mix {
             }
         }
 
-        // Without a healthy majority, which P14 requires, the Raft core lets a leader that loses
-        // large packets step down and win again for ever.
-        let lossy = rng.between(1, nodes + 1);
-        let is_healthy = |node: &u64| ![Some(lossy), mix.lagging].contains(&Some(*node)) && mix.has_room(*node);
-        let has_healthy_majority = mix.cuts.is_empty() && 2 * (1..=nodes).filter(is_healthy).count() as u64 > nodes;
-        mix.loses_large_packets = (has_healthy_majority && rng.chance(300)).then_some(lossy);
+        mix.loses_large_packets = rng.chance(300).then(|| rng.between(1, nodes + 1));
 
         if rng.chance(600) {
             mix.draw_zones(rng);

@@ -84,14 +84,19 @@ impl Cluster {
 
     fn change_table(&mut self, load: Load) -> Checked {
         let value = self.noise();
-        let reply = if load == Load::Keys {
-            let change = KeyChange::new(self.rng.below(6).to_string(), Some(value.into()));
-            self.command(Urgency::Patient, &KeyRequest { change, expected: None })?
-        } else {
-            let members = GroupChange::Members(String::new(), value);
-            self.command(Urgency::Vital, &GroupCommand::new("group".to_owned(), members))?
-        };
-        accepted(reply)
+        if load == Load::Keys {
+            let key = self.rng.below(6);
+            return accepted(self.change_key(key, Some(value))?);
+        }
+
+        let members = GroupChange::Members(String::new(), value);
+        accepted(self.command(Urgency::Vital, &GroupCommand::new("group".to_owned(), members))?)
+    }
+
+    /// Puts `key`, or deletes it if there is no `value`.
+    pub(super) fn change_key(&mut self, key: u64, value: Option<Vec<u8>>) -> Result<Reply, Violation> {
+        let change = KeyChange::new(key.to_string(), value.map(Into::into));
+        self.command(Urgency::Patient, &KeyRequest { change, expected: None })
     }
 
     /// Fills the disks with a queue, runs `work`, and lets the consumer drain the queue. Returns
@@ -187,7 +192,7 @@ impl Cluster {
     }
 
     /// Appends up to `count` records to the stream of `load`. Returns how many were accepted.
-    fn append_many(&mut self, load: Load, urgency: Urgency, count: u64) -> Result<u64, Violation> {
+    pub(super) fn append_many(&mut self, load: Load, urgency: Urgency, count: u64) -> Result<u64, Violation> {
         let id = self.stream_for(load)?;
         for appended in 0..count {
             let append = Step::Append(self.record(load, id, None));
@@ -233,7 +238,7 @@ impl Cluster {
     }
 
     /// The payload of a record, which the archive cannot compress.
-    fn noise(&mut self) -> Vec<u8> {
+    pub(super) fn noise(&mut self) -> Vec<u8> {
         (0..RECORD_BYTES / 8).flat_map(|_| self.rng.draw().to_le_bytes()).collect()
     }
 
@@ -256,6 +261,6 @@ fn claim() -> Claim {
     Claim { id: TRANSACTION.to_owned(), by: "".into(), is_restricted: false }
 }
 
-fn accepted(reply: Reply) -> Checked {
+pub(super) fn accepted(reply: Reply) -> Checked {
     reply.map(drop).or_else(|rejection| violated("answers", format!("a valid request is refused with {rejection:?}")))
 }

@@ -5,9 +5,11 @@
 //!
 //! - no request is refused for longer than [`HEALED_US`];
 //! - consumers are never refused for lack of space;
-//! - every commit that has begun ends, and every scheduled record is delivered.
+//! - every commit that has begun ends, and every scheduled record is delivered;
+//! - a full follower catches up as soon as a checkpoint fits on its disk.
 
 mod loads;
+mod outgrown;
 
 use graven_replica::features::staged::Refusal;
 use graven_replica::space::Measurement;
@@ -25,6 +27,8 @@ use crate::workload::Request;
 const DISK_BYTES: u64 = 1 << 20;
 /// In a quarter of the runs, one node has a disk whose margin exceeds the other disks.
 const LARGE_DISK_BYTES: u64 = 1 << 30;
+/// Share of runs in which another program fills one follower's disk, in thousandths.
+const OUTGROWN: u64 = 250;
 /// How often the daemon's background tasks run.
 const CHORES_EVERY_US: u64 = 40_000;
 /// How long the background tasks go on after the last turn.
@@ -69,12 +73,12 @@ impl Cluster {
         }
 
         self.heal();
+        if self.rng.chance(OUTGROWN) {
+            self.outgrow_a_follower()?;
+        }
 
         // The last phase runs no background tasks, so they must free the last turn's records now.
-        let until = self.now_us + LAST_CHORES_US;
-        while self.now_us < until {
-            self.step_with_chores()?;
-        }
+        self.run_with_chores(LAST_CHORES_US)?;
         self.await_leader("room", |replica| replica.balance().filter(|balance| !balance.is_refusing))?;
         self.run_until_done().inspect_err(|_| self.trace_disks())
     }
@@ -125,6 +129,14 @@ impl Cluster {
         (1..=self.nodes.len() as u64).try_for_each(|node| self.measure_disk(node, self.node(node).life))
     }
 
+    fn run_with_chores(&mut self, us: u64) -> Checked {
+        let until = self.now_us + us;
+        while self.now_us < until {
+            self.step_with_chores()?;
+        }
+        Ok(())
+    }
+
     /// Runs until `find` returns something for the leader's state.
     fn await_leader<T>(&mut self, what: &str, find: impl Fn(&Replica) -> Option<T>) -> Result<T, Violation> {
         let began = self.now_us;
@@ -163,10 +175,7 @@ impl Cluster {
             }
 
             self.check_patience(began, "a request to be accepted")?;
-            let until = self.now_us + CHORES_EVERY_US / 2;
-            while self.now_us < until {
-                self.step_with_chores()?;
-            }
+            self.run_with_chores(CHORES_EVERY_US / 2)?;
         }
     }
 
