@@ -2,12 +2,8 @@
 //!
 //! A link that loses only large packets passes every check of liveness, and commits nothing. A
 //! follower *starves* if it answers heartbeats, is neither full nor syncing, lacks entries, and has
-//! got no byte of them for [`STARVED_US`]. The leader steps down if starving followers block every
-//! quorum, while the followers that answer could form one without it.
-//!
-//! If the followers that answer cannot form a quorum, the silent ones are probably down, and
-//! stepping down would only interrupt reads. But a silent follower may just be unable to connect
-//! over the bad link. So the leader steps down in that case too, after [`STARVED_ALONE_US`].
+//! got no byte of them for a time that the driver chooses. The leader steps down if starving
+//! followers block every quorum.
 //!
 //! The former leader has the longest log, and would win the next election. So it gets a
 //! [`Handicap`], which delays its candidacy. Neither rule touches safety.
@@ -21,11 +17,6 @@ use crate::progress::{Progress, ProgressState};
 use crate::quorum;
 use crate::types::{NodeId, Role, Tick};
 
-/// How long a follower may get no byte of its missing entries before it counts as starving. This is
-/// much longer than the retransmissions on the longest path that a cluster supports.
-const STARVED_US: u64 = 10_000_000;
-/// Replaces [`STARVED_US`] if the followers that answer cannot form a quorum without the leader.
-const STARVED_ALONE_US: u64 = 60_000_000;
 /// How long a node that has given way does not stand for election. The other nodes need this time
 /// to elect one of themselves, if their disks are slow.
 const CAMPAIGN_PAUSE_US: u64 = 10_000_000;
@@ -63,17 +54,24 @@ impl Core {
         }
     }
 
-    /// Steps down if this leader's entries do not reach a quorum, and returns whether it did. Call
-    /// this after each [`Core::tick`].
+    /// Whether the followers that answer and have disk space form a quorum without this leader.
     #[doc(hidden)]
-    pub fn maybe_give_way_for_links(&mut self) -> bool {
+    #[must_use]
+    pub fn has_successors(&self) -> bool {
+        quorum::agreed(self.log.membership(), |node| self.ready_follower(node).is_some())
+    }
+
+    /// Steps down if this leader's entries have not reached a quorum for `patience_us`, and returns
+    /// whether it did. Call this after each [`Core::tick`].
+    #[doc(hidden)]
+    pub fn maybe_give_way_for_links(&mut self, patience_us: u64) -> bool {
         for at in 0..self.progress.len() {
             if !self.awaits_entries(&self.progress[at]) {
                 self.progress[at].fed_at = self.now;
             }
         }
 
-        if self.role != Role::Leader || !self.is_blocked_by_links() {
+        if self.role != Role::Leader || !self.is_blocked_by_links(patience_us) {
             return false;
         }
         self.handicap =
@@ -82,15 +80,8 @@ impl Core {
         true
     }
 
-    fn is_blocked_by_links(&self) -> bool {
+    fn is_blocked_by_links(&self, patience_us: u64) -> bool {
         let membership = self.log.membership();
-        let ready = |node: NodeId| {
-            let follower = self.follower_at(node).map(|at| &self.progress[at]);
-            follower.filter(|follower| self.is_ready(follower))
-        };
-
-        let has_successors = quorum::agreed(membership, |node| ready(node).is_some());
-        let patience_us = if has_successors { STARVED_US } else { STARVED_ALONE_US };
         let starves = |follower: &Progress| self.now.since(follower.fed_at) >= patience_us;
         if !self.progress.iter().any(|follower| starves(follower) && membership.is_voter(follower.node)) {
             return false;
@@ -98,7 +89,11 @@ impl Core {
 
         // A checkpoint would take the same bad link as the entries.
         let is_fed = |follower: &Progress| !starves(follower) && follower.state != ProgressState::Snapshot;
-        !quorum::agreed(membership, |node| node == self.config.id || ready(node).is_some_and(is_fed))
+        !quorum::agreed(membership, |node| node == self.config.id || self.ready_follower(node).is_some_and(is_fed))
+    }
+
+    fn ready_follower(&self, node: NodeId) -> Option<&Progress> {
+        self.follower_at(node).map(|at| &self.progress[at]).filter(|follower| self.is_ready(follower))
     }
 
     /// Whether `follower` answers heartbeats and has disk space.

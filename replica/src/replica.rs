@@ -83,9 +83,7 @@ impl Replica {
     /// Advances the clock, which runs timeouts and periodic work.
     pub fn tick(&mut self, now: Now) {
         self.ctx.core.tick(now.tick);
-        if self.ctx.core.maybe_give_way_for_links() {
-            self.operator_log.write_always(Cause::LostPackets.describe(""));
-        }
+        self.watch_links(now.tick);
         // The end of a transfer must be handled before a rule begins the next one.
         self.drain_core(now);
 

@@ -322,7 +322,7 @@ fn starve(core: &mut Core, followers: &[u64], reply: fn(&mut Core, Tick, NodeId)
         }
 
         core.tick(now);
-        if core.maybe_give_way_for_links() {
+        if core.maybe_give_way_for_links(if core.has_successors() { 10 * SECOND } else { 60 * SECOND }) {
             return Some(now);
         }
     }

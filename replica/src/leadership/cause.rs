@@ -7,8 +7,11 @@ use graven_raft::Tick;
 pub(crate) enum Cause {
     /// Its log is damaged, so it cannot send all entries to a lagging follower.
     Damage,
-    /// Its entries do not reach a quorum. The Raft core decides this and the next two causes.
+    /// Its entries do not reach a quorum. The Raft core decides this and the next three causes.
     LostPackets,
+    /// The same, while the followers that answer are no quorum without it. The silent ones are
+    /// probably down, but may just be unable to connect over the bad link.
+    LostPacketsAlone,
     StalledDisk,
     FullDisk,
     /// It has no room for new data, and a majority of the others has clearly more.
@@ -30,7 +33,11 @@ impl Cause {
 
     fn first_wait_us(self) -> u64 {
         match self {
-            Cause::Damage | Cause::LostPackets | Cause::StalledDisk | Cause::FullDisk | Cause::NoRoom => 0,
+            Cause::Damage | Cause::StalledDisk | Cause::FullDisk | Cause::NoRoom => 0,
+            // Much longer than the retransmissions on the longest path that a cluster supports.
+            Cause::LostPackets => 10_000_000,
+            // If the silent followers are down, stepping down only interrupts reads.
+            Cause::LostPacketsAlone => 60_000_000,
             // Long enough for a restart of a node, and for an operator's trim to run undisturbed.
             Cause::HiddenRoom => 60_000_000,
             Cause::LostCheckpoint => 3_000_000,
@@ -45,9 +52,11 @@ impl Cause {
         let because = |reason: &str| format!("this node hands the leadership over, because {reason}");
         match self {
             Cause::Damage => because("its log is damaged"),
-            Cause::LostPackets => "this node gives up the leadership, because its heartbeats reach the others and its \
-                                   entries do not; check whether its network loses large packets"
-                .to_owned(),
+            Cause::LostPackets | Cause::LostPacketsAlone => {
+                "this node gives up the leadership, because its heartbeats reach the others and its entries do not; \
+                 check whether its network loses large packets"
+                    .to_owned()
+            }
             Cause::StalledDisk => because("a write to its log does not complete"),
             Cause::FullDisk => because("its disk is full"),
             Cause::NoRoom => because("the other nodes have more room for new data"),

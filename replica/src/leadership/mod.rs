@@ -33,6 +33,8 @@ pub(crate) struct Policy {
     waits: BTreeMap<Cause, Wait>,
     /// The end of the log at the last tick.
     next_offset: LogOffset,
+    /// The end of the readable records at the last tick.
+    readable: LogOffset,
     /// The cause of the transfer in progress, and the term in which it began.
     attempt: Option<(Cause, Term)>,
     pause: Option<Pause>,
@@ -108,6 +110,23 @@ impl Replica {
         self.sample_keeping_up(now);
         if !self.policy.preferred.is_empty() {
             self.give_way(Cause::Zone, now);
+        }
+    }
+
+    /// Steps down if this leader's entries reach no quorum. Call this method on each tick.
+    pub(crate) fn watch_links(&mut self, now: Tick) {
+        // Records that another leader commits prove that giving way helps. A longer wait would only
+        // prolong the outage the next time that this node leads.
+        let readable = self.ctx.log.readable().next_offset;
+        if std::mem::replace(&mut self.policy.readable, readable) != readable && !self.ctx.leads() {
+            self.policy.waits.remove(&Cause::LostPackets);
+            self.policy.waits.remove(&Cause::LostPacketsAlone);
+        }
+
+        let cause = if self.ctx.core.has_successors() { Cause::LostPackets } else { Cause::LostPacketsAlone };
+        if self.ctx.core.maybe_give_way_for_links(self.policy.wait_us(cause)) {
+            self.policy.wait(cause).back_off(now);
+            self.operator_log.write_always(cause.describe(""));
         }
     }
 

@@ -49,7 +49,12 @@ impl Replica {
                 policy.preferred.contains(&node) && has_kept_up && !is_shunned
             }
             // A leader without room can still send entries and checkpoints.
-            Cause::Damage | Cause::LostCheckpoint | Cause::LostPackets | Cause::StalledDisk | Cause::FullDisk => true,
+            Cause::Damage
+            | Cause::LostCheckpoint
+            | Cause::LostPackets
+            | Cause::LostPacketsAlone
+            | Cause::StalledDisk
+            | Cause::FullDisk => true,
         };
         can_lead && does_better
     }

@@ -400,6 +400,38 @@ fn a_wait_that_has_doubled_is_forgotten_after_a_quiet_time() {
     });
 }
 
+const BAD_LINKS: &str = "its heartbeats reach the others and its entries do not";
+
+#[test]
+fn a_leader_with_bad_links_that_wins_again_waits_twice_as_long_each_time() {
+    let arrange = |mix: &mut Mix| {
+        mix.loses_large_packets = Some(1);
+        mix.down = Some(3);
+        mix.turns_per_append = 50;
+    };
+    with(3, arrange, |trial| {
+        // Node 1 has the longer log, so it leads again 10 s after it has given way.
+        for (before_s, times) in [(55, 0), (185, 1), (435, 2)] {
+            trial.leader_at(before_s);
+            assert_eq!(trial.logged(BAD_LINKS), times);
+            trial.leader_at(before_s + 10);
+            assert_eq!(trial.logged(BAD_LINKS), times + 1);
+        }
+    });
+}
+
+#[test]
+fn a_leader_with_bad_links_does_not_wait_longer_if_its_successor_has_committed_records() {
+    let arrange = |mix: &mut Mix| mix.loses_large_packets = Some(1);
+    with(3, arrange, |trial| {
+        let successor = trial.leader_at(120).expect("a leader");
+        trial.cluster.ask_transfer(successor, 1);
+
+        assert_eq!(trial.leader_at(129), Some(1));
+        assert_ne!(trial.leader_at(133), Some(1));
+    });
+}
+
 impl Mix {
     /// Leaves only the first append of the load.
     fn make_idle(&mut self) {
