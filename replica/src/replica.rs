@@ -137,8 +137,8 @@ impl Replica {
             _ => None,
         };
         self.stage_timer.received(from, &message, now.tick);
-        if matches!(message, Message::InstallReply { ok: false, .. }) {
-            self.pins.attempt_failed(from, now.tick);
+        if let Message::InstallReply { base, ok: false, .. } = &message {
+            self.pins.attempt_failed(from, base.index);
         }
 
         let is_acknowledgement = matches!(message, Message::AppendReply { .. });

@@ -292,30 +292,55 @@ fn fill_quota_and_consume(quota_kibibytes: u64) {
     wait_for("the quota to go", || bare.says(1, "disk_quota_bytes").is_null().then_some(()));
 }
 
-#[test]
-fn a_follower_without_room_for_a_checkpoint_downloads_it_once() {
-    let mut bare = Bare::made(3, &[SMALL_SEGMENTS]);
-    if let Err(why) = bare.mount(&[100, 100, 44]) {
-        return skipped(&why);
+const LARGE_KEYS: [&str; 3] = ["a", "b", "c"];
+
+/// A cluster whose third node is full, and has failed to install a checkpoint with [`LARGE_KEYS`].
+/// All 500 records are trimmed. `None` if the test cannot mount disks.
+fn follower_without_space_for_a_checkpoint() -> Option<Bare> {
+    let mut bare = Bare::made(3, &[SMALL_SEGMENTS, "archive.after=never", "raft.election_ms=1000"]);
+    if let Err(why) = bare.mount(&[400, 400, 44]) {
+        skipped(&why);
+        return None;
     }
     bare.start_all();
     bare.lead(1);
-    bare.kill(3);
     bare.fill_more(3, "ballast");
 
-    for key in ["a", "b"] {
-        // With two of three nodes, a moment's delay of the follower deposes the leader.
-        wait_for("the key", || (bare.run(&["key", "put", key, "-"], &noise(200_000)).code() == 0).then_some(()));
+    for key in LARGE_KEYS {
+        wait_for("the key", || (bare.run(&["key", "put", key, "-"], &vec![7; 900_000]).code() == 0).then_some(()));
     }
-    bare.run(&["append", "--chunk", "50000", "--batch", "1"], &noise(10_000_000)).expect(0);
-    bare.run(&["trim", "--before", "200"], b"").expect(0);
-    wait_for("the old log to go", || (bare.says(1, "bytes").as_u64() < Some(5_000_000)).then_some(()));
+    // These records use up the follower's spare segments.
+    bare.run(&["append", "--chunk", "50000", "--batch", "4"], &vec![7; 25_000_000]).expect(0);
+    let is_used_up = || bare.says(3, "next_offset").as_u64() > Some(250);
+    wait_for("the follower's last records", || is_used_up().then_some(()));
+
+    bare.kill(3);
+    wait_for("the trim", || (bare.run(&["trim", "--before", "500"], b"").code() == 0).then_some(()));
+    let is_freed = |node| bare.says(node, "bytes").as_u64().is_some_and(|bytes| bytes < 20_000_000);
+    wait_for("the old log to go", || (is_freed(1) && is_freed(2)).then_some(()));
 
     bare.start(3, &[]);
     wait_for("the failed install", || bare.words(3).contains("no space for the checkpoint").then_some(()));
+    Some(bare)
+}
+
+#[test]
+fn a_follower_without_room_for_a_checkpoint_downloads_it_once() {
+    let Some(bare) = follower_without_space_for_a_checkpoint() else { return };
+
     bare.free(3);
-    assert_eq!(bare.wait_for_equal_offsets(), 200);
+    assert_eq!(bare.wait_for_equal_offsets(), 500);
     assert_eq!(bare.words(3).matches("fetched a checkpoint").count(), 1, "{}", bare.words(3));
+}
+
+#[test]
+fn a_follower_without_room_for_a_checkpoint_catches_up_once_the_keys_are_deleted() {
+    let Some(bare) = follower_without_space_for_a_checkpoint() else { return };
+
+    for key in LARGE_KEYS {
+        wait_for("the deletion", || (bare.run(&["key", "delete", key], b"").code() == 0).then_some(()));
+    }
+    assert_eq!(bare.wait_for_equal_offsets(), 500);
 }
 
 #[test]

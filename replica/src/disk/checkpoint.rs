@@ -336,23 +336,27 @@ impl Checkpoints {
         // be refused until space is freed.
         let first_needed = tables.trims.visible().first_offset.max(self.unneeded);
         let frees_all = first_needed >= ctx.log.readable().next_offset && self.first_staged.is_none();
-        if frees_all && self.would_overtake_follower(ctx) {
+        let next_bytes = self.next_bytes(tables);
+        if frees_all && self.would_help_follower(ctx, next_bytes) {
             return true;
         }
 
-        let next_bytes = self.next_bytes(tables);
         let gain = grown + self.last_bytes.saturating_sub(next_bytes);
         let is_urgent =
             has_disk_pressure && frees_all && grown > 0 && gain >= next_bytes.max(ctx.config.checkpoint_bytes / 4);
         is_urgent || grown >= self.spacing(ctx, tables)
     }
 
-    /// Whether a follower that is stalled on a full disk needs a new checkpoint. It can free its
-    /// disk by installing a checkpoint from beyond the end of its own log, and none exists yet.
-    fn would_overtake_follower(&self, ctx: &Context) -> bool {
+    /// Whether a follower that is stalled on a full disk needs a new checkpoint, which would have
+    /// `next_bytes`. The follower frees its disk by installing a checkpoint from beyond the end of
+    /// its own log. Either none exists yet, or the new one is clearly smaller, and so may fit.
+    fn would_help_follower(&self, ctx: &Context, next_bytes: u64) -> bool {
+        let Some(stalled_at) = self.follower_stalled_at else { return false };
         let newest = self.kept.last().map_or(Index::ZERO, |kept| kept.index);
-        let uncovered = newest..ctx.log.readable().index;
-        self.saving == 0 && self.follower_stalled_at.is_some_and(|index| uncovered.contains(&index))
+        let has_shrunk = next_bytes < self.last_bytes - self.last_bytes / 8;
+
+        let is_uncovered = stalled_at.max(newest) < ctx.log.readable().index;
+        self.saving == 0 && is_uncovered && (newest <= stalled_at || has_shrunk)
     }
 
     /// Whether it is too early to retry a save that failed on a full disk. The delay ends early if

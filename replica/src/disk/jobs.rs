@@ -314,7 +314,7 @@ fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut JobsOut
         prepared => prepared?,
     }
 
-    let Some(index) = saved_index(checkpoint, graven_snapshot::stage(wal.disk(), checkpoint))? else { return Ok(()) };
+    let Some(index) = stage(wal, checkpoint)? else { return Ok(()) };
     match graven_snapshot::note_released(wal.disk(), index.0, Some(checkpoint.base)) {
         // The disk is full, so skip installing the checkpoint and leave the log unchanged.
         // A leftover checkpoint file with a temporary name is ignored at startup.
@@ -337,6 +337,25 @@ fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut JobsOut
     ran.saved.note(index);
     Ok(())
 }
+
+/// Writes a peer's checkpoint under a temporary name. Returns its index, or `None` if it does not
+/// fit even in place of the spare segments. The log that it replaces provides new ones.
+fn stage<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint) -> Result<Option<Index>, DiskError> {
+    if let Some(index) = saved_index(checkpoint, graven_snapshot::stage(wal.disk(), checkpoint))? {
+        return Ok(Some(index));
+    }
+
+    let state_bytes = checkpoint.state.len() as u64;
+    let needed = state_bytes + state_bytes / STAGING_SLACK_PARTS;
+    let free = wal.disk().free_bytes().unwrap_or(0).saturating_add(graven_snapshot::spare_bytes(wal.disk()));
+    if !wal.give_up_spares_for_reset(needed.saturating_sub(free).max(1))? {
+        return Ok(None);
+    }
+    saved_index(checkpoint, graven_snapshot::stage(wal.disk(), checkpoint))
+}
+
+/// Checksums and the file system's metadata add less than this part to a checkpoint's size.
+const STAGING_SLACK_PARTS: u64 = 64;
 
 /// Records that the log starts after the entry `index`, so that the older segments can be deleted.
 fn release<D: Disk>(wal: &mut Wal<D>, index: Index, ran: &mut JobsOutcome) -> Result<(), DiskError> {
@@ -476,6 +495,75 @@ mod tests {
             }
             assert!(kept > 20 && replaced > 20, "{kept} kept, {replaced} replaced");
         }
+    }
+
+    /// A log whose disk another program has filled, and that has used all spares but its reserve.
+    fn full_log(disk: &SimDisk) -> Wal<SimDisk> {
+        let mut wal = new_log(disk);
+        graven_snapshot::reserve(disk).expect("room");
+        while wal.wants_space() {
+            wal.prepare(1).expect("room");
+        }
+
+        disk.full(Some(disk.used_bytes()));
+        append_while_admitted(&mut wal);
+        wal
+    }
+
+    /// Appends records as a follower does: for as long as the estimate of the free space allows.
+    fn append_while_admitted(wal: &mut Wal<SimDisk>) {
+        loop {
+            wal.prepare(1).expect("a full disk is no failure");
+            let frame = record_after(&wal.tail());
+            if !wal.free_space().admits(frame.encoded_len()) {
+                return wal.sync().expect("no fault");
+            }
+            wal.append(&[frame]).expect("admitted");
+        }
+    }
+
+    #[test]
+    fn an_install_takes_the_space_of_the_reserve_which_the_old_log_replaces() {
+        for (state_bytes, fits) in [(60 << 10, true), (70 << 10, false)] {
+            let mut wal = full_log(&SimDisk::new(1));
+
+            let ran = run(&mut wal, &mut jobs([FileOp::Install(checkpoint(900, state_bytes))])).expect("no fault");
+            delete_released(&mut wal, ran.released);
+            assert_eq!((ran.saved.has(Index(900)), wal.has_reserve()), (fits, true));
+        }
+    }
+
+    #[test]
+    fn an_install_in_place_of_the_reserve_that_loses_power_anywhere_is_whole_or_was_not() {
+        for calls in 0.. {
+            let disk = SimDisk::new(calls);
+            let mut wal = full_log(&disk);
+            let before = wal.last_index();
+
+            disk.power_off_after(calls);
+            let ran = run(&mut wal, &mut jobs([FileOp::Install(checkpoint(900, 60 << 10))]));
+            let (_, last, found) = start(&disk.crash(calls)).unwrap_or_else(|error| panic!("call {calls}: {error}"));
+            assert_eq!(last, if found.is_some() { 900 } else { before }, "call {calls}");
+            if ran.is_ok() {
+                return assert!(found.is_some());
+            }
+        }
+    }
+
+    #[test]
+    fn records_leave_space_for_votes_and_an_install_once_a_vote_has_begun_the_reserve() {
+        let mut wal = full_log(&SimDisk::new(1));
+        let mut terms = 2..;
+        let mut vote = |wal: &mut Wal<SimDisk>| {
+            wal.set_hard_state(HardState { term: terms.next().expect("endless"), vote: None }).expect("reserved space");
+        };
+        while wal.has_reserve() {
+            vote(&mut wal);
+        }
+
+        append_while_admitted(&mut wal);
+        (0..3).for_each(|_| vote(&mut wal));
+        wal.prepare_reset().expect("reserved space");
     }
 
     /// On a nearly full disk the large checkpoints fail and the small one is saved.

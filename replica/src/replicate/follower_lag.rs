@@ -52,6 +52,8 @@ pub(crate) struct FollowerLags {
 #[derive(Debug, Clone, Copy, Default)]
 struct Watched {
     lag: Lag,
+    /// The index of the last checkpoint that the follower was offered.
+    offered: Index,
     /// When the lag began to grow from the value `low`; `None` before the first measurement.
     since: Option<Tick>,
     low: u64,
@@ -93,8 +95,14 @@ impl FollowerLags {
         *self = FollowerLags::default();
     }
 
-    pub(crate) fn offered(&mut self, to: NodeId) {
+    /// Counts the checkpoint at `index`, unless it was also the last one offered to `to`.
+    pub(crate) fn offered(&mut self, to: NodeId, index: Index) {
         let watched = self.followers.entry(to).or_default();
+        if watched.offered == index {
+            return;
+        }
+
+        watched.offered = index;
         watched.lag.checkpoints += 1;
         watched.keeps_up_since = None;
     }
@@ -147,7 +155,8 @@ mod tests {
     #[test]
     fn one_that_is_offered_a_checkpoint_before_the_first_look_has_not_grown_since_the_start() {
         let mut lags = FollowerLags::default();
-        lags.offered(NodeId(2));
+        lags.offered(NodeId(2), Index(10));
+        lags.offered(NodeId(2), Index(10));
         let watched = lags.followers.get_mut(&NodeId(2)).expect("noted");
         watched.sample(Tick(3_600_000_000), 70_000);
         assert_eq!(watched.lag, Lag { entries: 70_000, checkpoints: 1, growing_us: 0 });

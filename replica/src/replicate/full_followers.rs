@@ -6,14 +6,14 @@
 //! - tells it how much of the leader's own log is deleted, and the follower deletes as much;
 //! - makes a checkpoint after the follower's last entry, as soon as all records in the leader's log
 //!   are trimmed or archived. The follower can then [install](super::install_checkpoint) that
-//!   checkpoint.
+//!   checkpoint. It makes another one when the tables have shrunk, because the first may not fit.
 //!
 //! The notice is a [`Report`] from the leader, which older followers ignore.
 
 use std::collections::BTreeMap;
 
 use graven_protocol::levels::REPORTS_LEVEL;
-use graven_raft::{Index, Message, NodeId, Report, Tick};
+use graven_raft::{Follower, Index, Message, NodeId, ProgressState, Report, Tick};
 
 use crate::context::Context;
 use crate::disk::checkpoint::Checkpoints;
@@ -22,8 +22,8 @@ use crate::effect::{Effect, Now};
 #[derive(Debug, Default)]
 pub(crate) struct FullFollowers {
     looked: Option<Tick>,
-    /// The match index of each follower that, at the previous check, had a full disk and lacked
-    /// committed entries.
+    /// The match index of each follower that, at the previous check, lacked committed entries, and
+    /// had a full disk or waited for a checkpoint.
     behind: BTreeMap<NodeId, Index>,
 }
 
@@ -36,7 +36,10 @@ impl FullFollowers {
         }
         self.looked = Some(now.tick);
 
-        let behind = ctx.core.progress().filter(|follower| follower.full && follower.matched < ctx.core.commit());
+        // A disk with space for entries may have none for a large checkpoint.
+        let may_lack_space = |follower: &Follower| follower.full || follower.state == ProgressState::Snapshot;
+        let behind =
+            ctx.core.progress().filter(|follower| may_lack_space(follower) && follower.matched < ctx.core.commit());
         let behind = behind.map(|follower| (follower.node, follower.matched)).collect();
         let mut stalled = std::mem::replace(&mut self.behind, behind);
         stalled.retain(|node, matched| self.behind.get(node) == Some(matched));

@@ -152,10 +152,8 @@ impl Installs {
                 continue;
             }
 
-            let is_new_offer = pins.offered(to, index, now);
-            if is_new_offer {
-                lags.offered(to);
-            }
+            pins.offered(to, index, now);
+            lags.offered(to, index);
             self.offers.insert(to, now.after(OFFER_EVERY_US));
         }
     }

@@ -12,6 +12,9 @@
 //! A pin also ends if the follower is silent for [`PIN_SILENT_US`], or if leadership is lost. The
 //! next leader may have deleted the entries, so the follower may have to start over
 //! ([`super::install_checkpoint`]).
+//!
+//! A pin lasts for one attempt to get the checkpoint. After a failure, the follower is offered the
+//! newest checkpoint that the trims allow, which may be small enough for its disk.
 
 use std::collections::BTreeMap;
 
@@ -27,9 +30,6 @@ use crate::effect::Alarm;
 pub(crate) const PIN_CHECKPOINTS_MAX: usize = 16;
 /// Maximum time for which the leader keeps trimmed entries for a follower that makes no progress.
 pub(crate) const PIN_US_MAX: u64 = 300_000_000;
-/// A download that has not failed for this long is making progress, because a follower gives up one
-/// that gets no byte for 10 s.
-const DOWNLOAD_PROVEN_US: u64 = 30_000_000;
 /// The leader stops keeping trimmed entries for a follower that has been silent for this long.
 /// Restarting a node takes less time. A follower that returns later gets a new checkpoint.
 pub(crate) const PIN_SILENT_US: u64 = 30_000_000;
@@ -42,10 +42,8 @@ struct Pin {
     /// The log index of the checkpoint that was offered to the follower. The leader keeps the
     /// entries after this index.
     index: Index,
-    /// When the checkpoint was first offered, or the follower last made progress.
+    /// When the checkpoint was last offered, or the follower last stored entries.
     since: Tick,
-    /// When the follower's current attempt to get the checkpoint began.
-    attempt_began: Tick,
     /// The follower's match index at its last progress.
     matched: Index,
     /// The log index of the last checkpoint that the leader has begun. It may not be stored yet,
@@ -104,24 +102,20 @@ impl Pin {
 
 impl LogPins {
     /// Keeps the entries after the checkpoint at `index` for the follower `to`, which was offered
-    /// that checkpoint. Returns `false` if the same checkpoint was offered before.
-    pub(crate) fn offered(&mut self, to: NodeId, index: Index, now: Tick) -> bool {
-        let Some(pin) = self.0.get_mut(&to).filter(|pin| pin.index == index) else {
-            self.0.insert(to, Pin { index, since: now, attempt_began: now, matched: Index::ZERO, newest_begun: index });
-            return true;
-        };
-
-        if now.since(pin.attempt_began) >= DOWNLOAD_PROVEN_US {
-            pin.since = now;
+    /// that checkpoint. Repeated offers count as progress, because a follower reports a download
+    /// that gets no byte for 10 s as failed.
+    pub(crate) fn offered(&mut self, to: NodeId, index: Index, now: Tick) {
+        match self.0.get_mut(&to).filter(|pin| pin.index == index) {
+            Some(pin) => pin.since = now,
+            None => {
+                self.0.insert(to, Pin { index, since: now, matched: Index::ZERO, newest_begun: index });
+            }
         }
-        false
     }
 
-    /// Notes that `follower` has failed to fetch or install its checkpoint, and will try again.
-    pub(crate) fn attempt_failed(&mut self, follower: NodeId, now: Tick) {
-        if let Some(pin) = self.0.get_mut(&follower) {
-            pin.attempt_began = now;
-        }
+    /// Ends the pin of `follower`, which has failed to fetch or install the checkpoint at `index`.
+    pub(crate) fn attempt_failed(&mut self, follower: NodeId, index: Index) {
+        self.0.retain(|node, pin| *node != follower || pin.index != index);
     }
 
     /// Each follower with a pin, and the last entry of the checkpoint that it was offered.
@@ -208,8 +202,7 @@ mod tests {
             .collect()
     }
 
-    const PIN: Pin =
-        Pin { index: Index(10), since: Tick(0), attempt_began: Tick(0), matched: Index(0), newest_begun: Index(10) };
+    const PIN: Pin = Pin { index: Index(10), since: Tick(0), matched: Index(0), newest_begun: Index(10) };
     const HELD_MAX: usize = 16;
 
     #[test]
@@ -262,26 +255,21 @@ mod tests {
     }
 
     #[test]
-    fn a_long_download_is_progress_and_failing_attempts_are_not() {
+    fn a_long_download_is_progress() {
         let mut pins = LogPins::default();
         pins.offered(NodeId(2), Index(10), Tick(0));
-        for attempt in 1..50 {
-            pins.offered(NodeId(2), Index(10), Tick(attempt * 10_000_000));
-            pins.attempt_failed(NodeId(2), Tick(attempt * 10_000_000));
-        }
-        assert_eq!(pins.0[&NodeId(2)].since, Tick(0));
-
         pins.offered(NodeId(2), Index(10), Tick(600_000_000));
         assert_eq!(pins.0[&NodeId(2)].since, Tick(600_000_000));
     }
 
     #[test]
-    fn an_offer_made_again_goes_on_and_another_begins_anew() {
+    fn a_failure_ends_only_the_pin_of_its_follower_and_checkpoint() {
         let mut pins = LogPins::default();
-        pins.offered(NodeId(2), Index(10), Tick(5));
-        pins.offered(NodeId(2), Index(10), Tick(9));
-        assert_eq!(pins.0[&NodeId(2)].since, Tick(5));
-        pins.offered(NodeId(2), Index(20), Tick(9));
-        assert_eq!((pins.0[&NodeId(2)].index, pins.0[&NodeId(2)].since), (Index(20), Tick(9)));
+        pins.offered(NodeId(2), Index(20), Tick(0));
+        pins.offered(NodeId(3), Index(20), Tick(0));
+
+        pins.attempt_failed(NodeId(2), Index(10));
+        pins.attempt_failed(NodeId(3), Index(20));
+        assert_eq!(Vec::from_iter(pins.iter()), [(NodeId(2), Index(20))]);
     }
 }

@@ -58,6 +58,20 @@ impl<D: Disk> Wal<D> {
         Ok(Some(free.saturating_add(allocated).saturating_sub(kept_ready)))
     }
 
+    /// Deletes spare segments of at least `bytes`, to make space for the checkpoint that is about
+    /// to replace the log. Call [`Wal::prepare_reset`] first. The reserve goes only if the reset
+    /// frees a segment to take its place. Returns false, and deletes nothing, if too few can go.
+    ///
+    /// # Errors
+    /// The first error closes the log for good.
+    #[doc(hidden)]
+    pub fn give_up_spares_for_reset(&mut self, bytes: u64) -> Result<bool, AppendError> {
+        self.finish_deletion()?;
+        // Recovery also relies on the spare after a sealed segment.
+        let keeps_reserve = self.active.sealed || self.shared.read().segments.len() < 2;
+        self.pool.give_up(bytes, usize::from(keeps_reserve), &self.counters).map_err(|failure| self.close_for(failure))
+    }
+
     /// Whether too little space is preallocated for entries in flight, although no allocation has
     /// failed yet. In this state, [`Wal::free_space`] still reports no limit. The next
     /// [`Wal::prepare`] allocates more, or finds the disk full.
@@ -69,7 +83,10 @@ impl<D: Disk> Wal<D> {
     fn allocated_space(&self) -> FreeSpace {
         let spare = self.pool.len().saturating_sub(1);
         let margin = FULL_MARGIN_BYTES - self.surrendered_bytes();
-        FreeSpace::left(self.fill().left(), spare as u64, self.options.segment_bytes, margin)
+
+        // A vote or a trim has begun the reserve. Records must leave some of it for further ones.
+        let kept = if self.has_reserve() { 0 } else { LAST_RESERVE_BYTES.min(self.options.segment_bytes / 2) };
+        FreeSpace::left(self.fill().left().saturating_sub(kept), spare as u64, self.options.segment_bytes, margin)
     }
 
     /// Bytes of the log's writable files that were holes when it was opened, and that the disk had
@@ -80,7 +97,7 @@ impl<D: Disk> Wal<D> {
         self.unallocated_bytes
     }
 
-    /// Whether a spare segment is left as the reserve for a full disk. Used by the simulator.
+    /// Whether a spare segment is left as the reserve for a full disk.
     #[doc(hidden)]
     #[must_use]
     pub fn has_reserve(&self) -> bool {
@@ -93,3 +110,6 @@ impl<D: Disk> Wal<D> {
 /// full. The margin also covers space wasted at the ends of small segments, and one entry of the
 /// largest size.
 const FULL_MARGIN_BYTES: u64 = (16 << 20) + (256 << 10);
+/// The end of the last segment that records leave free if there is no spare segment. It holds more
+/// than a hundred hard states.
+const LAST_RESERVE_BYTES: u64 = 1 << 20;

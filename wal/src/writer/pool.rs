@@ -420,6 +420,13 @@ impl<D: Disk> Pool<D> {
         Ok(true)
     }
 
+    /// Like [`Pool::delete_spares`], for another file on a full disk.
+    pub(crate) fn give_up(&mut self, bytes: u64, keep: usize, counters: &Counters) -> Result<bool, Failure> {
+        let has_deleted = self.delete_spares(bytes, keep, counters)?;
+        self.no_space |= has_deleted;
+        Ok(has_deleted)
+    }
+
     /// The number of spare files that the pool keeps ready.
     pub(crate) fn target(&self) -> usize {
         self.target
