@@ -41,9 +41,8 @@ impl Cluster {
         self.trim_all()?;
         let wait_us = self.rng.between(500_000, 5_000_000);
         self.run_with_chores(wait_us)?;
-        if self.has_space_for_checkpoint(follower) {
-            self.await_follower(follower, "a follower with a spare segment")?;
-        }
+        let fits = |cluster: &Cluster| cluster.has_space_for_checkpoint(follower);
+        self.await_follower(follower, "a follower with a spare segment", fits)?;
 
         for key in 0..KEYS_MAX {
             let _ = self.change_key(key, None)?;
@@ -52,7 +51,7 @@ impl Cluster {
             self.append_many(Load::Trimmed, Urgency::Patient, RECORDS / 4)?;
         }
         self.trim_all()?;
-        self.await_follower(follower, "a follower, after the keys are deleted")?;
+        self.await_follower(follower, "a follower, after the keys are deleted", |_| true)?;
 
         self.trace.line(self.now_us, format_args!("the other program frees its space"));
         self.limit_disks(|node| sizes[node as usize - 1]);
@@ -103,12 +102,12 @@ impl Cluster {
         has_spare && sizes.max().is_some_and(|bytes| (bytes as u64) < segment_bytes / 8 * 7)
     }
 
-    /// Runs until `follower` has all entries that are committed now.
-    fn await_follower(&mut self, follower: u64, what: &str) -> Checked {
+    /// Runs until `follower` has all entries that are committed now, for as long as `can` holds.
+    fn await_follower(&mut self, follower: u64, what: &str, can: impl Fn(&Cluster) -> bool) -> Checked {
         let committed = self.checkers.log().len() as u64;
         let began = self.now_us;
-        while self.replica(follower).is_none_or(|replica| replica.view().readable_index < committed) {
-            self.step_with_chores()?;
+        while self.replica(follower).is_none_or(|replica| replica.view().readable_index < committed) && can(self) {
+            self.run_with_chores(100_000)?;
             self.check_patience(began, what).inspect_err(|_| self.trace_disks())?;
         }
         Ok(())
