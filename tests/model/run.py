@@ -30,6 +30,7 @@ import log_retention
 import read_options
 import readers
 import replays
+import rights
 import s3
 import sequences
 from cluster import NODES, RETENTION_BYTES, Cluster
@@ -54,6 +55,7 @@ EPISODES: dict[str, Part] = {
     "advice": advice.play,
     "sequences": sequences.play,
     "reads": read_options.play,
+    "rights": rights.play,
 }
 PARTS = (*EPISODES, "readers", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
