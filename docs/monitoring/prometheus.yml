@@ -22,7 +22,7 @@ scrape_configs:
       # The authority of the cluster: `cluster/ca.crt`.
       ca_file: ca.crt
     authorization:
-      # A token of the role `read`; only the user of Prometheus may read this file.
+      # A token of the role `monitor`; only the user of Prometheus may read this file.
       credentials_file: graven.token
     static_configs:
       # The names by which the nodes' certificates know their hosts. The HTTP port is that of the peers + 2.

@@ -31,15 +31,17 @@ impl Caller {
     /// # Errors
     /// `forbidden`, with both roles as details.
     pub fn check_role(&self, needed: Role) -> Result<(), Failure> {
-        let Caller { name, role, .. } = self;
-        if *role >= needed {
+        if self.role >= needed {
             return Ok(());
         }
+
+        let name = &self.name;
+        let role = self.role.name_with(self.scope.as_deref());
         let message = format!(
             "client {name} has the role {role}, this needs {needed}; use a certificate made by \
              `graven certs client NAME --role {needed}`, or a token with that role"
         );
-        Err(Failure::refused(ErrorCode::Forbidden, message).with("role", role.as_str()).with("needed", needed.as_str()))
+        Err(Failure::refused(ErrorCode::Forbidden, message).with("role", role).with("needed", needed.as_str()))
     }
 
     /// Checks that the caller is not restricted to certain names. `what` is the action for the
@@ -51,6 +53,14 @@ impl Caller {
         self.check_scope(|_| false, || what.to_owned())
     }
 
+    /// Like [`Caller::check_unrestricted`], but also allows a [monitor](Scope::monitor).
+    ///
+    /// # Errors
+    /// `forbidden`, naming the allowed prefixes.
+    pub fn check_monitoring(&self, what: &str) -> Result<(), Failure> {
+        self.check_scope(Scope::is_monitor, || what.to_owned())
+    }
+
     /// Checks that the caller has `access` to a key, lock or election. `kind` is the noun for the
     /// error message, such as "key".
     ///
@@ -60,8 +70,8 @@ impl Caller {
         self.check_scope(|scope| scope.allows(name, access), || format!("{} the {kind} {name:?}", verb(access)))
     }
 
-    /// Checks that the caller's scope gives `access` to the stream `name`. Does not check the
-    /// caller's role.
+    /// Checks that the caller's scope may give `access` to the stream `name`, judging by the name
+    /// alone: see [`Scope::allows_stream`]. Does not check the caller's role.
     ///
     /// # Errors
     /// `forbidden`, naming the allowed prefixes.
@@ -102,8 +112,8 @@ impl Caller {
         crc32fast::hash(self.name.as_bytes()) % TAGS + 1
     }
 
-    /// Checks that the caller may append this batch of records. The stream name in the batch can be
-    /// trusted, because the leader rejects a name that does not match the batch's stream id.
+    /// Like [`Caller::check_stream`], for the stream of this batch of records. The name in the
+    /// batch can be trusted, because the leader rejects a name that does not match its stream id.
     ///
     /// # Errors
     /// `forbidden`.

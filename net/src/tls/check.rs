@@ -10,7 +10,7 @@ use rustls::{CertificateError, Error};
 use super::chain::{self, Chain, ChainError};
 use super::credentials::{parse_certificates, read_small};
 use super::identity::dates;
-use super::{Dates, Identity, Role, TlsError, UnixTime, verifier};
+use super::{Dates, Identity, Role, Scope, TlsError, UnixTime, verifier};
 
 /// What [`check`] found out about one certificate, as shown by `graven certs check`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,6 +129,8 @@ pub struct Inspected {
     pub kind: &'static str,
     /// Whether this intermediate follows a chain that the given authorities accept without it.
     pub is_surplus: bool,
+    /// The restriction of a client.
+    pub scope: Option<Scope>,
 }
 
 impl Inspected {
@@ -202,7 +204,8 @@ pub fn inspect<P: AsRef<Path>>(
             let report =
                 CertReport { file: file.clone(), identity, not_before, not_after, expired: now > not_after, chain };
             let is_surplus = kind == "intermediate" && position >= needed;
-            found.push(Inspected { report, subject: chain::subject(der), kind, is_surplus });
+            let scope = Identity::with_scope(der).ok().and_then(|(_, scope)| scope);
+            found.push(Inspected { report, subject: chain::subject(der), kind, is_surplus, scope });
         }
     }
     Ok(found)

@@ -143,8 +143,8 @@ async fn route(
     let caller = access::caller(port, peer, parts, resource).await?;
     headers::check(parts)?;
     if path == "/metrics" {
-        // Restricted callers may not read the metrics, whose labels contain the names of cursors.
-        caller.check_unrestricted("read the metrics")?;
+        // The labels contain the names of all topics and cursors.
+        caller.check_monitoring("read the metrics")?;
         return if reads { metrics::answer(port).await } else { Err(HttpError::method("GET, HEAD")) };
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use graven_net::server::Caller;
+use graven_net::tls::Scope;
 use graven_node::handle::Admitted;
 use graven_protocol::ClusterStatus;
 use hyper::Response;
@@ -46,7 +47,9 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted) -> Response<Body> {
 
     // Add the caller's rights to a copy of the status, because all callers share the cached object.
     let Caller { name, role, scope } = &by.caller;
-    let caller = json!({"name": &**name, "role": role.as_str(), "scope": scope.as_deref()});
+    let role = role.name_with(scope.as_deref());
+    let scope = scope.as_deref().map(|scope| if scope.is_monitor() { Scope::default() } else { scope.clone() });
+    let caller = json!({"name": &**name, "role": role, "scope": scope});
     json_response(&format!("{},\"caller\":{caller}}}", text.strip_suffix('}').unwrap_or(&text)))
 }
 

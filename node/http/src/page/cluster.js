@@ -179,7 +179,7 @@ function showFigures(status) {
 function showCaller({ name, role, scope }) {
   setText(byId("caller"), `Caller ${name}, role ${role}`);
   document.body.classList.toggle("restricted", Boolean(scope));
-  setNotice(byId("scope"), scope ? `${name} sees only ${[...scope.only, ...scope.read].join(", ")}` : "");
+  setNotice(byId("scope"), scope ? `${name} sees only ${[...scope.only, ...scope.read].join(", ") || "the nodes"}` : "");
 }
 
 function showStatus(status) {

@@ -68,8 +68,8 @@ pub(crate) fn change_of(request: &Request) -> Option<Change> {
 }
 
 pub(crate) fn token_added(TokenInfo { name, role, .. }: &TokenInfo, scope: Option<&Scope>) -> Change {
-    let scope = scope.map(|scope| format!(" and {scope}")).unwrap_or_default();
-    Change::new("token", Target::Other(format!("token {name} with the role {role}{scope}")))
+    let role = role.describe_with(scope);
+    Change::new("token", Target::Other(format!("token {name} with the role {role}")))
 }
 
 pub(crate) fn describe_members(change: &MemberChange) -> String {

@@ -32,6 +32,9 @@ pub(crate) async fn check_request(log: &ReplicatedLog, caller: &Caller, request:
         // Cluster status is open to all callers: it reveals no names of streams, keys or locks.
         Request::NodeStatus | Request::NodeValues | Request::Followers | Request::Stopped | Request::Members => Ok(()),
         Request::Bounds { .. } => Ok(()),
+        Request::NodeHealth | Request::NodeStats | Request::StageTimes | Request::Damage => {
+            caller.check_monitoring("make requests about the whole log or cluster")
+        }
         // These requests pass here, because the leader checks that a lease belongs to the caller.
         Request::OpenLease { .. } | Request::RenewLeases { .. } | Request::EndLease { .. } => Ok(()),
         Request::ReleaseLock { .. } => Ok(()),

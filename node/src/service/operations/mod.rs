@@ -31,7 +31,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<archive::DescribeLocalCompacted>(),
     entry::<archive::DescribeTombstones>(),
     entry::<archive::IsCompacted>(),
-    entry::<archive::ListUncompacted>(),
+    entry::<archive::ListUncompacted>().for_monitors(),
     entry::<archive::SetCompacted>(),
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),
@@ -41,7 +41,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<graven_protocol::inventory::CanBeginBackup>(),
     entry::<graven_protocol::inventory::ChangeAllowingLoss>(),
     entry::<graven_protocol::inventory::ForgetMachine>(),
-    entry::<graven_protocol::inventory::ListShortfalls>(),
+    entry::<graven_protocol::inventory::ListShortfalls>().for_monitors(),
     entry::<topics::ChangeTopic>(),
     entry::<topics::CreateOnce>(),
     entry::<topics::CreateTopic>(),
@@ -52,14 +52,14 @@ static OPERATIONS: &[Entry] = &[
     entry::<receipts::ListChains>(),
     entry::<receipts::StoreAuthorities>(),
     entry::<scheduled::DescribeScheduled>(),
-    entry::<graven_protocol::space::DescribeSpace>(),
+    entry::<graven_protocol::space::DescribeSpace>().for_monitors(),
     entry::<stream_retention::CreateStream>(),
-    entry::<stream_retention::DescribeFront>(),
+    entry::<stream_retention::DescribeFront>().for_monitors(),
     entry::<stream_retention::DescribeLocalStream>(),
     entry::<stream_retention::DescribeStream>(),
     entry::<stream_retention::SetStream>(),
     entry::<stream_retention::TrimStream>(),
-    entry::<graven_protocol::tables::DescribeTables>(),
+    entry::<graven_protocol::tables::DescribeTables>().for_monitors(),
     entry::<tokens::AddRestrictedToken>(),
     entry::<tokens::TokenScopes>(),
     entry::<topic_work::CountPartitions>(),
@@ -85,7 +85,15 @@ struct Entry {
     name: &'static str,
     role: Role,
     checks_scope: bool,
+    is_for_monitors: bool,
     prepare: Prepare,
+}
+
+impl Entry {
+    /// Opens an operation that reports the cluster's health to the role `monitor`.
+    const fn for_monitors(self) -> Entry {
+        Entry { is_for_monitors: true, ..self }
+    }
 }
 
 type Prepare = fn(Arc<NodeContext>, Caller, &[u8]) -> Result<Prepared, Failure>;
@@ -104,6 +112,7 @@ const fn entry<O: Execute>() -> Entry {
         name: O::NAME,
         role: O::ROLE,
         checks_scope: O::CHECKS_SCOPE,
+        is_for_monitors: false,
         prepare: |context, caller, body| {
             let request = operation::decode::<O>(body)?;
             let change = request.change();
@@ -119,7 +128,9 @@ pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelo
     let (name, body) = operation::open(envelope).ok_or_else(Failure::unknown_request)?;
     let entry = OPERATIONS.iter().find(|entry| entry.name == name).ok_or_else(Failure::unknown_request)?;
     caller.check_role(entry.role)?;
-    if !entry.checks_scope {
+    if entry.is_for_monitors {
+        caller.check_monitoring(&format!("run the operation {name}"))?;
+    } else if !entry.checks_scope {
         caller.check_unrestricted(&format!("run the operation {name}"))?;
     }
 

@@ -31,6 +31,21 @@ impl Role {
             Self::Admin => "admin",
         }
     }
+
+    /// The name that `--role` has for this role with `scope`.
+    #[must_use]
+    pub fn name_with(self, scope: Option<&Scope>) -> &'static str {
+        if scope.is_some_and(Scope::is_monitor) { MONITOR_ROLE } else { self.as_str() }
+    }
+
+    /// Describes this role with `scope`, such as "append and --only shop/".
+    #[must_use]
+    pub fn describe_with(self, scope: Option<&Scope>) -> String {
+        match scope.filter(|scope| !scope.is_monitor()) {
+            Some(scope) => format!("{self} and {scope}"),
+            None => self.name_with(scope).to_owned(),
+        }
+    }
 }
 
 impl fmt::Display for Role {
@@ -84,6 +99,8 @@ pub enum IdentityError {
     Name(String),
 }
 
+/// The value of `--role` that stands for [`Role::Read`] with [`Scope::monitor`].
+pub const MONITOR_ROLE: &str = "monitor";
 /// The scheme of the URI that identifies a certificate's holder.
 pub const SCHEME: &str = "graven://";
 /// Maximum length of a node or client name. With prefixes and suffixes the name must still fit into

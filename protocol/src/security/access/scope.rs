@@ -5,6 +5,7 @@ use std::fmt;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 
+use crate::topics::split_partition;
 use crate::work::dead_letter_source;
 
 /// The names of the streams, keys, locks and elections that a restricted caller may use.
@@ -32,6 +33,20 @@ pub enum Access {
 }
 
 impl Scope {
+    /// The scope of `--role monitor`: with [`Role::Read`](super::Role::Read), it gives metrics,
+    /// health and status. Its only name is too long for a stream, key or lock, so it reaches no
+    /// data, even at a node that takes it for an ordinary scope.
+    #[must_use]
+    pub fn monitor() -> Scope {
+        Scope { read: vec![format!("{MONITOR_NAME:.<MONITOR_NAME_BYTES$}")], ..Scope::default() }
+    }
+
+    /// Whether this is [`Scope::monitor`].
+    #[must_use]
+    pub fn is_monitor(&self) -> bool {
+        self.read.first().is_some_and(|name| name.len() == MONITOR_NAME_BYTES) && *self == Scope::monitor()
+    }
+
     /// Checks the scope against its size limits, which keep it small enough to fit into a
     /// certificate.
     ///
@@ -69,14 +84,13 @@ impl Scope {
         self.only.iter().any(covers) || (access == Access::Read && self.read.iter().any(covers))
     }
 
-    /// Whether the scope covers a stream. Access to stream `S` includes its partitions (`S/1`,
-    /// `S/2`, ..) and their dead-letter streams, such as `S/failed`.
+    /// Whether the scope may reach a stream, judging by the name alone. Access to `S` includes its
+    /// partitions (`S/1`, `S/2`, ..) and their dead-letter streams, such as `S/failed`. Only a node
+    /// knows whether a stream with such a name is one of those.
     #[must_use]
     pub fn allows_stream(&self, name: &str, access: Access) -> bool {
         let source = dead_letter_source(name).unwrap_or(name);
-        let is_partition = |last: &str| !last.starts_with('0') && last.bytes().all(|byte| byte.is_ascii_digit());
-        let topic = source.rsplit_once('/').filter(|(_, last)| is_partition(last)).map_or(source, |(topic, _)| topic);
-        [name, source, topic].into_iter().any(|name| self.allows(name, access))
+        [name, source, split_partition(source).0].into_iter().any(|name| self.allows(name, access))
     }
 
     /// Which access to a stream the caller needs in order to use its cursor `name`. Using a cursor
@@ -137,14 +151,22 @@ fn matches(pattern: &str, name: &str) -> bool {
     pattern.strip_suffix('*').map_or(name == pattern, |start| name.starts_with(start))
 }
 
-/// Formats the scope as command-line options of `graven certs`.
+/// Formats the scope as command-line options of `graven certs`, and that of a monitor in words.
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_monitor() {
+            return f.write_str("metrics, health and status");
+        }
         let options: Vec<_> = self.items().map(|(option, text)| format!("--{option} {text}")).collect();
         f.write_str(&options.join(" "))
     }
 }
 
+/// The start of the name in a monitor's scope. Dots fill it up to [`MONITOR_NAME_BYTES`].
+const MONITOR_NAME: &str = "monitor";
+/// One byte more than the longest name of a stream, key or lock. Credentials store the name, so the
+/// value must not change.
+const MONITOR_NAME_BYTES: usize = 513;
 const ITEMS_MAX: usize = 32;
 const BYTES_MAX: usize = 1024;
 /// Upper bound of the length of [`Scope::to_query`].

@@ -20,9 +20,8 @@ impl OperatorLog {
         for command in tables.tokens.pending_up_to(index) {
             match command {
                 TokenCommand::Add(name, token) => {
-                    let role = token.role.as_str();
-                    let scope = token.scope.as_ref().map(|scope| format!(" and {scope}")).unwrap_or_default();
-                    self.write(now, format!("access token {name:?} was created, with the role {role}{scope}"));
+                    let role = token.role.describe_with(token.scope.as_deref());
+                    self.write(now, format!("access token {name:?} was created, with the role {role}"));
                 }
                 TokenCommand::Revoke(name) => self.write(now, format!("access token {name:?} was revoked")),
                 TokenCommand::Nothing => {}

@@ -262,4 +262,16 @@ mod tests {
         }
         assert_eq!(tokens.iter().count(), TOKENS_MAX);
     }
+
+    /// A node that takes a monitor's scope for an ordinary one must give it no data either.
+    #[test]
+    fn the_scope_of_a_monitor_is_valid_and_names_nothing_that_can_exist() {
+        let scope = Scope::from_query(&Scope::monitor().to_query()).expect("valid");
+        assert!(scope.is_monitor() && scope.only.is_empty() && scope.cursors.is_empty());
+
+        let [name] = &scope.read[..] else { panic!("one name") };
+        assert!(!name.ends_with(['/', '*']), "no prefix");
+        assert!(!graven_protocol::streams::is_stream_name(name));
+        assert!(!crate::features::keys::table::is_key(name) && !crate::features::locks::table::is_lock_name(name));
+    }
 }

@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use graven_net::tls::{self, Inspected, Leaves, Role, UnixTime};
+use graven_net::tls::{self, Inspected, Leaves, UnixTime};
 use serde_json::{Value, json};
 
 use crate::error::{CliResult, ErrorCode, Failure};
@@ -72,12 +72,13 @@ fn has_holder(file: &Path, found: &[Inspected]) -> bool {
     found.iter().any(|one| one.report.file == file && !one.is_authority())
 }
 
-fn to_text(Inspected { report, subject, kind, .. }: &Inspected, verdict: &str) -> String {
+fn to_text(Inspected { report, subject, kind, scope, .. }: &Inspected, verdict: &str) -> String {
     let holder = report.identity.as_ref().map_or_else(|_| format!("{kind} {subject:?}"), ToString::to_string);
-    format!("{}: {holder}, until {}: {verdict}\n", report.file.display(), report.not_after)
+    let restriction = scope.as_ref().map(|scope| format!(", restricted to {scope}")).unwrap_or_default();
+    format!("{}: {holder}{restriction}, until {}: {verdict}\n", report.file.display(), report.not_after)
 }
 
-fn to_json(Inspected { report, subject, kind, .. }: &Inspected, is_usable: bool, verdict: &str) -> Value {
+fn to_json(Inspected { report, subject, kind, scope, .. }: &Inspected, is_usable: bool, verdict: &str) -> Value {
     json!({
         "file": report.file.display().to_string(),
         "kind": kind,
@@ -85,7 +86,7 @@ fn to_json(Inspected { report, subject, kind, .. }: &Inspected, is_usable: bool,
         "cluster_id": report.cluster().map(|cluster| format!("{cluster:032x}")),
         "name": report.name(),
         "id": report.node(),
-        "role": report.role().map(Role::as_str),
+        "role": report.role().map(|role| role.name_with(scope.as_ref())),
         "not_before": report.not_before.to_string(),
         "not_after": report.not_after.to_string(),
         "expired": report.expired,

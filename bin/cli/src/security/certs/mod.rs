@@ -20,6 +20,7 @@ use graven_node::certificate::advertised;
 use graven_node::config::{NodeConfig, split_address};
 use graven_node::init::{NewNode, node_validity};
 use graven_node::internals::{ADVERTISED, replace_users_file};
+use graven_protocol::access::MONITOR_ROLE;
 use graven_wal::owner::{self, Owner};
 use graven_wal::{RealDisk, inspect};
 use serde_json::json;
@@ -57,9 +58,9 @@ enum Action {
     Client {
         /// The client
         name: String,
-        /// Its permissions: read, append (includes read) or admin (includes both)
-        #[arg(long, value_name = "ROLE", value_parser = |text: &str| text.parse::<Role>().map_err(|error| error.to_string()))]
-        role: Role,
+        /// Its permissions: monitor (no data), read, append (includes read) or admin (includes both)
+        #[arg(long, value_name = "ROLE", value_parser = parse_role)]
+        role: RoleOption,
         #[command(flatten)]
         restriction: Restriction,
         #[command(flatten)]
@@ -85,9 +86,9 @@ enum Action {
         /// The new token's name
         #[arg(required = true)]
         name: Option<String>,
-        /// Its permissions: read, append (includes read) or admin (includes both)
-        #[arg(long, required = true, value_name = "ROLE", value_parser = |text: &str| text.parse::<Role>().map_err(|error| error.to_string()))]
-        role: Option<Role>,
+        /// Its permissions: monitor (no data), read, append (includes read) or admin (includes both)
+        #[arg(long, required = true, value_name = "ROLE", value_parser = parse_role)]
+        role: Option<RoleOption>,
         #[command(flatten)]
         restriction: Restriction,
         #[command(subcommand)]
@@ -120,6 +121,21 @@ enum TokenAction {
     },
 }
 
+/// The value of `--role`.
+#[derive(Debug, Clone, Copy)]
+enum RoleOption {
+    Monitor,
+    Plain(Role),
+}
+
+fn parse_role(text: &str) -> Result<RoleOption, String> {
+    if text == MONITOR_ROLE {
+        return Ok(RoleOption::Monitor);
+    }
+    let unknown = |_| format!("{text:?} is not a role; the roles are monitor, read, append and admin");
+    text.parse().map(RoleOption::Plain).map_err(unknown)
+}
+
 /// The options that restrict a client to certain streams, keys, locks, elections and cursors.
 #[derive(Debug, Args)]
 struct Restriction {
@@ -136,13 +152,21 @@ struct Restriction {
 }
 
 impl Restriction {
-    fn scope(&self) -> CliResult<Option<Scope>> {
+    /// The role and the scope that the credentials store.
+    fn rights(&self, role: RoleOption) -> CliResult<(Role, Option<Scope>)> {
         let scope = Scope { only: self.only.clone(), read: self.read.clone(), cursors: self.cursor.clone() };
-        if scope == Scope::default() {
-            return Ok(None);
+        match (role, scope == Scope::default()) {
+            (RoleOption::Monitor, true) => Ok((Role::Read, Some(Scope::monitor()))),
+            (RoleOption::Monitor, false) => Err(Failure::usage(
+                "the role monitor reaches no streams, keys or locks; leave out --only, --read and --cursor, or use \
+                 --role read",
+            )),
+            (RoleOption::Plain(role), true) => Ok((role, None)),
+            (RoleOption::Plain(role), false) => {
+                scope.check().map_err(Failure::usage)?;
+                Ok((role, Some(scope)))
+            }
         }
-        scope.check().map_err(Failure::usage)?;
-        Ok(Some(scope))
     }
 }
 
@@ -163,7 +187,8 @@ impl Certs {
         match &self.action {
             Action::Node { name, address, cluster } => cluster.issue_node(name, address, global),
             Action::Client { name, role, restriction, cluster } => {
-                cluster.issue_client(name, *role, restriction.scope()?, global)
+                let (role, scope) = restriction.rights(*role)?;
+                cluster.issue_client(name, role, scope, global)
             }
             Action::Renew { name, cluster } => renew::renew(cluster, name, global),
             Action::Authority(replace) => replace.run(global),
@@ -179,7 +204,8 @@ impl Certs {
                 let Some((name, role)) = name.as_ref().zip(*role) else {
                     return Err(Failure::usage("name the token and its role"));
                 };
-                context::block_on(global, add_token(name, role, restriction.scope()?, global))
+                let (role, scope) = restriction.rights(role)?;
+                context::block_on(global, add_token(name, role, scope, global))
             }
         }
     }
@@ -460,13 +486,14 @@ fn print_files(kind: &str, made: &Path, client: Option<&Path>, global: &Global) 
 
 async fn add_token(name: &str, role: Role, scope: Option<Scope>, global: &Global) -> CliResult {
     let client = context::connect(global).await?;
+    let role_name = role.name_with(scope.as_ref());
     let token = match scope {
         Some(scope) => client.add_restricted_token(name, role, scope).await?,
         None => client.add_token(name, role).await?,
     };
 
     let mut out = out::Out::stdout()?;
-    let value = json!({"name": name, "role": role.as_str(), "token": token});
+    let value = json!({"name": name, "role": role_name, "token": token});
     let printed = if global.json { out.json(&value) } else { out.line(&token) };
     printed.map_err(|_| {
         let next = format!("run `graven certs token revoke {name}`, and create it again");
@@ -489,9 +516,11 @@ async fn list_tokens(global: &Global) -> CliResult {
     let mut lines = String::new();
     for token in tokens {
         let created = UnixTime(i64::try_from(token.created_ms / 1000).unwrap_or(i64::MAX)).to_string();
-        let mut row = json!({"name": token.name, "role": token.role.as_str(), "created": created});
-        lines += &format!("{} {} {created}", token.name, token.role);
-        if let Some((_, scope)) = scopes.iter().find(|(name, _)| *name == token.name) {
+        let scope = scopes.iter().find(|(name, _)| *name == token.name).map(|(_, scope)| scope);
+        let role = token.role.name_with(scope);
+        let mut row = json!({"name": token.name, "role": role, "created": created});
+        lines += &format!("{} {role} {created}", token.name);
+        if let Some(scope) = scope.filter(|scope| !scope.is_monitor()) {
             row["only"] = json!(scope.only);
             row["read"] = json!(scope.read);
             row["cursors"] = json!(scope.cursors);

@@ -54,7 +54,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Findings) {
                     "no_health",
                     Some(&node.name),
                     what,
-                    "run doctor as an admin without a restriction",
+                    "run doctor with the role monitor, or without a restriction",
                 );
             }
             // A node that repairs its log at its start reports only its status.
