@@ -246,6 +246,9 @@ async fn submit<S: Service>(service: &S, context: &AppendContext, mut group: Gro
         (group, reply) = never_stored(&group, reply, failure);
     } else if group.header().fence.is_some_and(is_of_stream) {
         let checked = async {
+            if context.caller.scope.is_some() {
+                service.check_reach(&context.caller, &group).await?;
+            }
             if let Err(failure) = check_quota(service, &context.caller).await
                 && !service.waives_quota(&context.caller, &group).await
             {

@@ -151,9 +151,14 @@ pub(super) async fn append_all<S: Service>(
 
     let mut offers = Vec::with_capacity(allowed.len());
     for (position, group) in allowed {
-        let is_waived = quota.is_err() && context.service.waives_quota(caller, &group).await;
+        let reach = context.service.check_reach(caller, &group).await;
+        let is_waived = reach.is_ok() && quota.is_err() && context.service.waives_quota(caller, &group).await;
         let reply =
             answers.reply(number, 0, position, charges.each_mut().map(|charge| charge.split(charged_bytes(&group))));
+        if let Err(rejection) = reach {
+            reply.done(Err(rejection));
+            continue;
+        }
         offers.push(match permission.as_ref().err().or(quota.as_ref().err().filter(|_| !is_waived)) {
             Some(failure) => never_stored(&group, reply, failure.clone()),
             None => (group, reply),

@@ -116,6 +116,15 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Ok(()))
     }
 
+    /// Checks that a caller with a restricted scope reaches the stream of `group`, whose name has
+    /// passed [`Caller::check_append`]. The future may wait.
+    ///
+    /// # Errors
+    /// As [`Service::check`].
+    fn check_reach(&self, _caller: &Caller, _group: &Group) -> impl Future<Output = Result<(), Rejection>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// Checks the disk quota of a caller with a restricted scope, before [`Service::append`]. The
     /// future may wait. The default implementation refuses the append, because a service that does
     /// not override it may not know about scopes.

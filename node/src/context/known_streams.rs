@@ -1,10 +1,11 @@
-//! A cache of the streams that transactions refer to. It saves a call to the protocol thread per
-//! transaction.
+//! Caches of facts about streams. They save a call to the protocol thread for each transaction, and
+//! for each append of a restricted caller to a partition.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard};
 
 use graven_net::lock::lock;
+use graven_replica::features::streams::table::STREAMS_MAX;
 
 /// The cache is emptied when it holds this many stream names, which limits its size to 2 MiB.
 const NAMES_MAX: usize = 4096;
@@ -16,10 +17,14 @@ pub(crate) struct KnownStream {
     pub(crate) holds_json: bool,
 }
 
-/// A cache of streams by name. A cached entry becomes stale when its stream is dropped; the leader
-/// detects the use of a stale entry.
+/// A cached entry becomes stale when its stream is dropped; the leader detects the use of a stale
+/// entry.
 #[derive(Debug, Default)]
-pub(crate) struct KnownStreams(Mutex<HashMap<String, KnownStream>>);
+pub(crate) struct KnownStreams {
+    by_name: Mutex<HashMap<String, KnownStream>>,
+    /// The ids of streams that are partition 1 or higher of a topic; at most [`STREAMS_MAX`].
+    partitions: Mutex<HashSet<u64>>,
+}
 
 impl KnownStreams {
     pub(crate) fn get(&self, name: &str) -> Option<KnownStream> {
@@ -34,7 +39,19 @@ impl KnownStreams {
         known.insert(name.to_owned(), stream);
     }
 
+    pub(crate) fn is_partition(&self, id: u64) -> bool {
+        lock(&self.partitions).contains(&id)
+    }
+
+    pub(crate) fn insert_partition(&self, id: u64) {
+        let mut partitions = lock(&self.partitions);
+        if partitions.len() >= STREAMS_MAX {
+            partitions.clear();
+        }
+        partitions.insert(id);
+    }
+
     fn lock(&self) -> MutexGuard<'_, HashMap<String, KnownStream>> {
-        lock(&self.0)
+        lock(&self.by_name)
     }
 }

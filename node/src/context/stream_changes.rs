@@ -12,6 +12,7 @@ use graven_net::lock::lock;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::topics::split_partition;
 use graven_replica::LogOffset;
+use graven_replica::features::streams::derived::BaseName;
 use graven_replica::features::streams::table::{Stream, Streams};
 use tokio::sync::watch;
 
@@ -95,6 +96,8 @@ pub(crate) struct Change {
     pub(crate) id: u64,
     /// The stream's new state; `None` if the stream was dropped.
     pub(crate) state: Option<Arc<Stream>>,
+    /// What the stream's name denotes. Looked up only while a prefix has readers.
+    pub(crate) base: BaseName,
 }
 
 /// One reader's position in the [`StreamChanges`].
@@ -142,9 +145,11 @@ impl StreamChanges {
         let surplus = (listed.changes.len() + changed.len()).saturating_sub(CHANGES_MAX);
         listed.changes.drain(..surplus);
         listed.next += changed.len() as u64;
+        let has_prefixes = !listed.readers.prefixes.is_empty();
         listed.changes.extend(changed.iter().map(|&id| {
             let state = streams.get(id).filter(|stream| !stream.info.is_dropped).cloned();
-            Change { id, state }
+            let base = state.as_ref().filter(|_| has_prefixes).map(|state| streams.base_name(&state.info.name));
+            Change { id, state, base: base.unwrap_or(BaseName::Stream) }
         }));
 
         let mut has_drops = false;

@@ -44,8 +44,16 @@ struct State {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum SourceKey {
     Log,
-    Stream { id: u64, reports_gaps: bool },
-    Set { set: StreamSet, scope: Option<Arc<Scope>> },
+    Stream {
+        id: u64,
+        reports_gaps: bool,
+    },
+    Set {
+        set: StreamSet,
+        scope: Option<Arc<Scope>>,
+        /// The name of a restricted reader of a prefix, which alone reaches its own dead letters.
+        reader: Option<Arc<str>>,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -58,6 +58,7 @@ pub use crate::requests::append_unit::{AppendResults, Appending};
 use crate::requests::ask;
 pub use crate::requests::refused::client_error;
 pub use crate::requests::write_error::WriteError;
+use crate::service::access::reach::Reach;
 pub use crate::service::access::token_cache::{Digest, Resource, TokenCache};
 pub use crate::service::read::client_feed::{ClientFeed, OwnFeed};
 pub use crate::service::read::positions::{IssuedPosition, ReadPosition, lost_in_stream};
@@ -318,7 +319,7 @@ impl NodeHandle {
 
     /// Returns one page of the cursors with the largest lag, from this node's local state.
     pub fn lagging_cursors(&self) -> BoxFuture<'_, Result<Vec<CursorInfo>, Failure>> {
-        Box::pin(work::info::lagging(&self.context, None))
+        Box::pin(work::info::lagging(&self.context, Reach::default()))
     }
 
     /// The snapshots that have too few copies; none unless this node leads.

@@ -135,6 +135,14 @@ impl Service for NodeService {
         self.stream_types.check(&self.context, group).await
     }
 
+    async fn check_reach(&self, caller: &Caller, group: &Group) -> Result<(), Rejection> {
+        let checked = access::reach::check_append(&self.context, caller, group).await;
+        checked.map_err(|failure| match failure.code {
+            ErrorCode::Unavailable => Rejection::Again,
+            _ => Rejection::Failed(failure),
+        })
+    }
+
     async fn check_quota(&self, caller: &Caller) -> Result<(), Failure> {
         access::rights::check_disk_share(&self.context, caller).await
     }

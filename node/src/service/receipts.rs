@@ -6,11 +6,12 @@ use data_encoding::HEXLOWER;
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Credentials, Role, is_own_authority};
-use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::audit::{AUDIT_LEVEL, Removed};
 use graven_protocol::receipts::{
     Chain, Evidence, FindEvidence, Finding, IssueReceipt, ListChains, RECEIPT_RECORDS_MAX, Receipt, StoreAuthorities,
 };
 use graven_protocol::streams::StreamStart;
+use graven_protocol::topics::split_partition;
 use graven_raft::Index;
 use graven_replica::features::audit::table::AuditCommand;
 use graven_replica::features::streams::table::{DroppedRecords, Stream};
@@ -19,6 +20,7 @@ use graven_replica::workers::streams::reader::StreamCursor;
 use graven_replica::{LogOffset, LogPosition, Rejection, Replica};
 use graven_wal::ReadError;
 
+use super::access::reach::{Reach, check_stream};
 use super::operations::execute::Execute;
 use super::read::drop_filter::visible_offsets;
 use super::streams::feed::unread;
@@ -29,9 +31,11 @@ use crate::receipts::{LogCopy, Statement, appends};
 use crate::requests::ask::{check_level, inspect, inspect_linearizable, read_index, submit};
 use crate::requests::refused::Refused;
 
-fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
-    stream
-        .map_or_else(|| caller.check_unrestricted("read the whole log"), |name| caller.check_stream(name, Access::Read))
+async fn check_rights(log: &ReplicatedLog, caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
+    match stream {
+        Some(name) => check_stream(log, caller, name, Access::Read).await,
+        None => caller.check_unrestricted("read the whole log"),
+    }
 }
 
 /// Reads and verifies the log entry `index`. If that entry is trimmed, reads the archived frame at
@@ -85,7 +89,7 @@ impl Execute for IssueReceipt {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Receipt, Refused> {
         let IssueReceipt { stream, offset, count } = self;
-        check_rights(caller, stream.as_deref())?;
+        check_rights(&context.log, caller, stream.as_deref()).await?;
         check_level(context.log.members.borrow().feature_level, AUDIT_LEVEL)?;
         if count > RECEIPT_RECORDS_MAX.into() {
             let message = format!("a receipt covers at most {RECEIPT_RECORDS_MAX} records");
@@ -95,7 +99,8 @@ impl Execute for IssueReceipt {
         let credentials = context.local.tls.current();
         store_authorities(&context.log, &credentials, caller).await?;
         let end = read_index(&context.log).await?;
-        let stream = if let Some(name) = &stream { Some(named(&context.log, name).await?) } else { None };
+        let stream =
+            if let Some(name) = &stream { Some(named(&context.log, caller, name, Access::Read).await?) } else { None };
         if offset.saturating_add(count) > stream.as_ref().map_or(end.0, |stream| stream.info.next_offset) {
             return Err(Failure::refused(ErrorCode::OutOfRange, "the records are beyond the end").into());
         }
@@ -177,7 +182,7 @@ impl Execute for FindEvidence {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Evidence, Refused> {
         let FindEvidence(receipt) = self;
-        check_rights(caller, receipt.stream.as_deref())?;
+        check_rights(&context.log, caller, receipt.stream.as_deref()).await?;
 
         // Best effort: a node that cannot catch up answers from its local state.
         let _ = inspect_linearizable(&context.log, |_| ()).await;
@@ -214,6 +219,7 @@ impl Execute for FindEvidence {
 
         let own: Vec<Vec<u8>> = context.local.tls.current().authorities().map(<[u8]>::to_vec).collect();
         let is_admin = caller.role == Role::Admin && caller.scope.is_none();
+        let reach = Reach::of(caller);
         let compare = move |replica: &Replica| {
             let streams = replica.streams();
             let audit = replica.audit();
@@ -222,6 +228,14 @@ impl Execute for FindEvidence {
             let archived = replica.archive().front();
             let copy = LogCopy { last, first_offset, archived, streams, audit };
             let mut finding = copy.compare(&receipt, entry.as_ref());
+            // An event about another name is the drop of a topic, which need not be this stream's.
+            if let Finding::Removed(event) = &mut finding
+                && let Some(name) = receipt.stream.as_deref()
+                && !reach.has_stream(streams, split_partition(name).0, Access::Read)
+            {
+                let is_own = |removed: Removed| removed.stream.is_none() || removed.covers(Some(name), receipt.offset);
+                event.take_if(|event| !event.removed.is_some_and(is_own));
+            }
             if !is_admin && let Finding::Removed(Some(event)) = &mut finding {
                 event.fingerprint = None;
                 event.address = None;

@@ -54,7 +54,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         Request::SnapshotHolders => snapshots::holders(&context.log).await?,
         Request::Locks { kind, after } => locks::list(&context.log, caller, kind, after).await?,
         Request::LockHolder { lock, known } => Response::LockHolder(locks::holder(context, lock, known).await?),
-        Request::StreamInfo { name } => Response::StreamInfo(streams::info(&context.log, name).await?),
+        Request::StreamInfo { name } => Response::StreamInfo(streams::info(&context.log, caller, &name).await?),
         Request::Streams { prefix, after } => streams::list(&context.log, caller, prefix, after).await?,
 
         Request::CreateStream { name, attributes, is_closed, source } => {

@@ -25,8 +25,10 @@ use graven_replica::features::transactions::{Effects, Step, Transacted, Transact
 use graven_replica::{Rejection, StreamOffset};
 use ring::digest::{SHA256, digest};
 
-use super::access::rights::check_quota;
+use super::access::reach::{Reach, check_target};
+use super::access::rights::admit_records;
 use super::operations::execute::Execute;
+use super::storage::space::waives_share_for_steps;
 use super::streams::types::{INLINE_BYTES, fits_json_stream, is_json_type};
 use super::work;
 use crate::context::NodeContext;
@@ -103,8 +105,8 @@ impl Execute for Transact {
     }
 }
 
-/// Checks the caller's rights for each operation (`Line`) of a transaction. Also checks that the
-/// transaction does not name too many streams, keys and cursors.
+/// Checks the caller's rights for each operation (`Line`) of a transaction, as far as its names
+/// tell. Also checks that the transaction does not name too many streams, keys and cursors.
 fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
     let mut names = HashSet::new();
     for (number, line) in lines {
@@ -155,31 +157,41 @@ fn attempt_of(caller: &Caller, retry: Retry) -> Result<Option<Attempt>, Failure>
 }
 
 /// Builds the steps of a transaction. First looks up its streams, validates its records, and checks
-/// the caller's disk quota.
+/// that the caller may add them.
 async fn steps(
     context: &NodeContext,
     caller: &Caller,
     lines: &Lines,
     lookup: Lookup,
 ) -> Result<Vec<(u32, Step)>, Failure> {
+    let reach = Reach::of(caller);
     let mut streams = HashMap::new();
+    let mut writable = HashSet::new();
     let mut bytes = 0;
     for (number, line) in lines.iter() {
-        let name = match line {
+        let (name, access) = match line {
             Line::Stream { name, records, .. } | Line::Schedule { name, records, .. } => {
                 bytes += records.len_bytes();
-                name
+                (name, if records.len_bytes() > 0 { Access::Write } else { Access::Read })
             }
-            Line::Advance { cursor, .. } | Line::Ack { cursor, .. } => &cursor.stream,
+            Line::Advance { cursor, .. } | Line::Ack { cursor, .. } => {
+                (&cursor.stream, reach.access_for_cursor(&cursor.name))
+            }
             Line::Key(_) | Line::Revision { .. } | Line::Lock(_) => continue,
         };
-        if !streams.contains_key(name) {
-            streams
-                .insert(name.clone(), find(context, name, lookup).await.map_err(|failure| failure.at_line(*number))?);
+
+        let at_line = |failure: Failure| failure.at_line(*number);
+        let is_new = !streams.contains_key(name);
+        if is_new {
+            streams.insert(name.clone(), find(context, caller, name, lookup).await.map_err(at_line)?);
+        }
+        if caller.scope.is_some() {
+            let is_first_write = access == Access::Write && writable.insert(name);
+            if is_new || is_first_write {
+                check_target(context, caller, streams[name].id, name, access).await.map_err(at_line)?;
+            }
         }
     }
-
-    let share = if bytes > 0 { check_quota(context, caller).await } else { Ok(()) };
 
     let max_record_bytes = context.local.config.limits.max_record_bytes;
     let is_admin = caller.role == Role::Admin;
@@ -191,19 +203,17 @@ async fn steps(
         with_permit(&context.storage.disk_reads.recent, move || builder.build(&lines)).await??
     };
 
-    if let Err(failure) = share
-        && !super::storage::space::waives_share_for_steps(context, caller, &steps).await
-    {
-        return Err(failure);
+    if bytes > 0 {
+        admit_records(context, caller, waives_share_for_steps(context, caller, &steps)).await?;
     }
     Ok(steps)
 }
 
-async fn find(context: &NodeContext, name: &str, lookup: Lookup) -> Result<KnownStream, Failure> {
+async fn find(context: &NodeContext, caller: &Caller, name: &str, lookup: Lookup) -> Result<KnownStream, Failure> {
     if let Some(known) = context.streams.known.get(name).filter(|_| lookup == Lookup::Cached) {
         return Ok(known);
     }
-    let stream = work::named(&context.log, name).await?;
+    let stream = work::named(&context.log, caller, name, Access::Read).await?;
     let known = KnownStream { id: stream.info.id, holds_json: is_json_type(&stream.info.attributes.content_type) };
     context.streams.known.insert(name, known);
     Ok(known)

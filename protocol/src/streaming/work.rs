@@ -15,6 +15,8 @@ pub const TAKE_MAX: usize = 1000;
 pub const WORK_TEXT_BYTES_MAX: usize = 200;
 
 const DEAD_LETTER_SUFFIX: &str = "/failed";
+/// The start of the producer ids under which the leader appends dead letters.
+pub const DEAD_LETTER_PRODUCER: &str = "cursor ";
 
 /// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that name is too
 /// long, the end of `STREAM` is replaced by `~` and a hash.
@@ -43,7 +45,8 @@ pub fn is_dead_letter_stream(name: &str) -> bool {
 /// The source stream of the dead-letter stream `name`; `None` if `name` does not end in `/failed`.
 /// The result is wrong if `dead_letter_stream` had to shorten the source's name.
 #[inline]
-pub(crate) fn dead_letter_source(name: &str) -> Option<&str> {
+#[must_use]
+pub fn dead_letter_source(name: &str) -> Option<&str> {
     name.strip_suffix(DEAD_LETTER_SUFFIX)
 }
 

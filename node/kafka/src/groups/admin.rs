@@ -33,7 +33,7 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
         };
         session.catch_up_on_groups().await?;
         for (name, protocol_type) in session.port.node.groups().await.map_err(|failure| Code::of_group(&failure))? {
-            if session.service.caller.scope.is_none() || !partitions_of(session, &name).await?.topics.is_empty() {
+            if may_see_stored(session, &name).await? {
                 groups.entry(name).or_insert(GroupSummary { protocol_type, state: "Empty" });
             }
         }
@@ -47,6 +47,12 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
         to.string(&name).string(&protocol_type).since(4, |to| to.string(state)).since(5, |to| to.string(CLASSIC))
     });
     Ok(())
+}
+
+/// Whether the caller may learn of the stored group `name`. A restricted caller needs the right to
+/// one of its offsets.
+async fn may_see_stored(session: &Session, name: &str) -> Result<bool, Code> {
+    Ok(session.service.caller.scope.is_none() || !partitions_of(session, name).await?.topics.is_empty())
 }
 
 /// Decodes a list of names. The field exists only in API version `version` and later. As in Kafka,
@@ -69,7 +75,9 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     let caught_up = session.catch_up_on_groups().await;
     let mut stored = Vec::new();
     for name in &names {
-        stored.push(session.port.node.group_type((*name).to_owned()).await.unwrap_or_default());
+        let protocol_type = session.port.node.group_type((*name).to_owned()).await.unwrap_or_default();
+        let is_seen = protocol_type.is_some() && may_see_stored(session, name).await.unwrap_or(false);
+        stored.push(protocol_type.filter(|_| is_seen));
     }
 
     to.throttle_since(1).array(names.into_iter().zip(stored), |to, (name, stored)| {

@@ -11,7 +11,6 @@ use graven_net::server::{
     Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
     operation_at, request_at,
 };
-use graven_net::tls::Access;
 use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
 use graven_protocol::positions::ReadSource;
 use graven_protocol::reason::Numbering;
@@ -173,8 +172,7 @@ impl Admitted {
 
     /// Looks up a stream in this node's state, which may be outdated.
     pub async fn cached_stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
-        self.caller.check_stream(name, Access::Read)?;
-        streams::seen(&self.node.context.log, name.to_owned()).await
+        streams::seen(&self.node.context.log, &self.caller, name).await
     }
 
     /// The last stored append of `producer` to the stream with this `name` and `id`, by a

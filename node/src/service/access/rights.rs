@@ -1,25 +1,24 @@
 //! Authorization of callers that are restricted to certain streams, keys and locks.
 //!
-//! Requests are refused unless they are listed here. An append contains its stream's name, so
-//! [`Caller::check_append`] checks it.
+//! Requests are refused unless they are listed here. [`super::reach`] decides about streams.
 
 use std::sync::Arc;
 
 use graven_net::server::{Caller, ErrorCode, Failure, Request};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::locks::{LockKind, LockName};
+use graven_replica::LogOffset;
 use graven_replica::features::reports::view::TableView;
-use graven_replica::features::streams::table::{Stream, Streams};
+use graven_replica::features::streams::table::Stream;
 use graven_replica::shares::{Capacity, Submitter};
 use graven_replica::workers::streams::usage::{Tally, dead_letters_beside};
-use graven_replica::{LogOffset, Replica};
 
+use super::reach::{Reach, check_stream, check_stream_id};
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk::calls::{Waiter, with_permit};
-use crate::requests::ask::{inspect, inspect_linearizable, report};
+use crate::requests::ask::{read_index, report};
 use crate::service::append::embedded::PROGRAM;
-use crate::service::streams::feed::gone;
 
 /// Checks whether a restricted caller may make `request`. List requests always pass, because their
 /// results are filtered later.
@@ -40,6 +39,7 @@ pub(crate) async fn check_request(log: &ReplicatedLog, caller: &Caller, request:
         Request::ReleaseLock { .. } => Ok(()),
         Request::ClaimLock(claim) => check_lock(caller, &claim.lock, Access::Write),
         Request::LockHolder { lock, .. } => check_lock(caller, lock, Access::Read),
+        // The lookup makes the full check.
         Request::StreamInfo { name } => caller.check_stream(name, Access::Read),
         // The `CreateStream` operation, to which this request is translated, checks the rights.
         Request::CreateStream { .. } => Ok(()),
@@ -65,49 +65,21 @@ pub(crate) async fn check_create(
     name: &str,
     source: Option<u64>,
 ) -> Result<(), Failure> {
-    caller.check_stream(name, Access::Write)?;
+    // Catch up first, so that a partition whose topic was just dropped is not created as a stream.
+    if caller.scope.as_ref().is_some_and(|scope| !scope.allows(name, Access::Write)) {
+        caller.check_stream(name, Access::Write)?;
+        read_index(log).await?;
+    }
+    check_stream(log, caller, name, Access::Write).await?;
+
     let Some(source) = source else { return Ok(()) };
     check_stream_id(log, caller, source, Access::Read).await
-}
-
-/// Checks the caller's access to the stream with this id. Fails for an unknown id too, because that
-/// id may be assigned to another caller's stream next.
-pub(crate) async fn check_stream_id(
-    log: &ReplicatedLog,
-    caller: &Caller,
-    id: u64,
-    access: Access,
-) -> Result<(), Failure> {
-    if caller.scope.is_none() {
-        return Ok(());
-    }
-    let find = move |replica: &Replica| replica.streams().get(id).cloned();
-    let stream = match inspect(log, find).await? {
-        Some(stream) => stream,
-        None => inspect_linearizable(log, find).await?.ok_or_else(gone)?,
-    };
-    // Put only the stream's id in the error message, so that the stream's name is not revealed.
-    caller
-        .check_scope(|scope| scope.allows_stream(&stream.info.name, access), || format!("use stream {id} in this way"))
 }
 
 /// Restricts a listing of names with `prefix` to the names that `scope` may read. Returns the
 /// sorted prefixes to search.
 pub(crate) fn ranges<'a>(scope: Option<&'a Scope>, prefix: &'a str) -> Vec<&'a str> {
     scope.map_or_else(|| vec![prefix], |scope| scope.ranges(prefix))
-}
-
-/// The streams whose names start with `prefix` and sort after `after`, in order of name. Omits the
-/// streams for which `scope` does not grant `access`.
-pub(crate) fn streams_of<'a>(
-    streams: &'a Streams,
-    scope: Option<&'a Scope>,
-    access: Access,
-    prefix: &'a str,
-    after: &'a str,
-) -> impl Iterator<Item = &'a Arc<Stream>> {
-    let found = ranges(scope, prefix).into_iter().flat_map(move |range| streams.list(range, after));
-    found.filter(move |stream| scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, access)))
 }
 
 /// Fails if appends are reserved for the program that embeds the nodes, and `caller` is not that
@@ -120,9 +92,22 @@ pub(crate) fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), F
     Err(Failure::refused(ErrorCode::Forbidden, message))
 }
 
-/// Checks the caller's disk quota. Only restricted callers have one.
-pub(crate) async fn check_quota(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
-    if caller.scope.is_some() { check_disk_share(context, caller).await } else { Ok(()) }
+/// Decides whether the caller may add records, by an append, a transaction or a schedule. Only
+/// restricted callers have a disk quota. `is_waived` is awaited only if that quota is used up, and
+/// tells whether the records are exempt because they free space.
+pub(crate) async fn admit_records(
+    context: &NodeContext,
+    caller: &Caller,
+    is_waived: impl Future<Output = bool>,
+) -> Result<(), Failure> {
+    may_append(context, caller)?;
+    if caller.scope.is_some()
+        && let Err(failure) = check_disk_share(context, caller).await
+        && !is_waived.await
+    {
+        return Err(failure);
+    }
+    Ok(())
 }
 
 /// Fails if the disk is nearly full and the caller has exceeded its quota. A caller is charged for
@@ -171,11 +156,11 @@ pub(crate) async fn check_dead_letters(
 
 async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
     let Some((disk, used)) = scarce_disk(&context.storage, &context.archive) else { return Ok(()) };
-    let scope = caller.scope.clone();
+    let reach = Reach::of(caller);
     let record_bytes_max = context.local.config.limits.max_record_bytes as u64;
     let by = Submitter::new(Arc::clone(&caller.name), false);
     let held = move |tables: &TableView| {
-        let streams = streams_of(tables.streams(), scope.as_deref(), Access::Write, "", "");
+        let streams = reach.list(tables.streams(), Access::Write, "", "");
         // The staged batches of Kafka transactions count twice, because a commit copies them into
         // their streams.
         let staged = 2 * tables.transactional_ids().staged_by(&by);

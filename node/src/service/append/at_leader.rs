@@ -12,7 +12,8 @@ use graven_protocol::{Action, role_needed};
 use crate::context::NodeContext;
 use crate::requests::append_unit::{Unit, UnitReply};
 use crate::requests::input::{Input, PendingAppend};
-use crate::service::access::rights::{check_quota, may_append};
+use crate::service::access::reach::check_append;
+use crate::service::access::rights::admit_records;
 use crate::service::storage::space::waives_share;
 
 /// Submits the appends `groups` as one [`Unit`]. The future resolves when they are in the protocol
@@ -69,15 +70,15 @@ struct Allowed {
 /// be stored. They still go to the replica, because a retry of a stored append must succeed. The
 /// replica acknowledges such a retry, and refuses every other placeholder.
 async fn mark_refused(context: &NodeContext, caller: &Caller, appends: &mut [Allowed]) {
-    let permission = may_append(context, caller);
-    let quota = check_quota(context, caller).await;
-
     for append in appends {
-        append.refusal = match (&permission, &quota) {
-            (Err(failure), _) => Some(failure.clone()),
-            (Ok(()), Err(failure)) if !waives_share(context, caller, &append.group).await => Some(failure.clone()),
-            (Ok(()), _) => continue,
+        let group = &append.group;
+        let admitted = match check_append(context, caller, group).await {
+            Ok(()) => admit_records(context, caller, waives_share(context, caller, group)).await,
+            forbidden => forbidden,
         };
-        append.group = unstorable(&append.group);
+        if let Err(failure) = admitted {
+            append.refusal = Some(failure);
+            append.group = unstorable(&append.group);
+        }
     }
 }

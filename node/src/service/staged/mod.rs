@@ -24,6 +24,8 @@ use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep};
 
 use super::Admitted;
+use super::access::rights::admit_records;
+use super::storage::space::waives_share_for_batches;
 use crate::handle::budget::BudgetCharge;
 use crate::requests::append_unit::{AppendResults, Appending, UnitReply};
 use crate::requests::ask::{ask, inspect, report};
@@ -85,12 +87,7 @@ impl Admitted {
     async fn queue_batches(&self, id: &str, mut groups: Vec<Group>) -> Result<Vec<Staging>, Failure> {
         let context = &self.node.context;
         let claim = self.claim(id)?;
-        if claim.is_restricted
-            && let Err(failure) = super::access::rights::check_disk_share(context, &self.caller).await
-            && !super::storage::space::waives_share_for_batches(context, &self.caller, &groups).await
-        {
-            return Err(failure);
-        }
+        admit_records(context, &self.caller, waives_share_for_batches(context, &self.caller, &groups)).await?;
 
         let mut requests = Vec::new();
         while !groups.is_empty() {

@@ -20,6 +20,7 @@ use crate::context::NodeContext;
 use crate::context::archive_state::ArchiveSummary;
 use crate::requests::ask::{check_level, inspect, inspect_linearizable, read_index, report, submit};
 use crate::requests::refused::Refused;
+use crate::service::access::reach::check_stream;
 use crate::service::operations::execute::{Change, Execute, Target};
 use crate::service::work::named;
 
@@ -106,7 +107,7 @@ impl Execute for SetCompacted {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
         caller.check_stream(&self.name, Access::Write)?;
         read_index(&context.log).await?;
-        let id = named(&context.log, &self.name).await?.info.id;
+        let id = named(&context.log, caller, &self.name, Access::Write).await?.info.id;
         submit(&context.log, caller, TopicCommand::Compact(id, self.is_on)).await.map(drop)
     }
 }
@@ -115,7 +116,7 @@ impl Execute for IsCompacted {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<bool>, Refused> {
-        caller.check_stream(&self.0, Access::Read)?;
+        check_stream(&context.log, caller, &self.0, Access::Read).await?;
         let find = move |replica: &Replica| {
             replica
                 .streams()

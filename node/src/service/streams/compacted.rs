@@ -18,7 +18,7 @@ use crate::context::{NodeContext, ReplicatedLog};
 use crate::requests::ask::{inspect, read_index, report};
 use crate::requests::refused::Refused;
 use crate::service::Admitted;
-use crate::service::access::rights::streams_of;
+use crate::service::access::reach::{Reach, check_stream};
 use crate::service::operations::execute::Execute;
 
 impl Execute for DescribeCompacted {
@@ -145,10 +145,10 @@ async fn describe(
     source: DescribeCompacted,
 ) -> Result<Option<Progress>, Failure> {
     if let DescribeCompacted::Stream(name) | DescribeCompacted::Topic(name) = &source {
-        caller.check_stream(name, Access::Read)?;
+        check_stream(log, caller, name, Access::Read).await?;
     }
 
-    let scope = caller.scope.clone();
+    let reach = Reach::of(caller);
     let is_one_stream = matches!(source, DescribeCompacted::Stream(_));
     let progress = move |stream: &Arc<Stream>| {
         let removals = stream.may_have_gaps().then(|| stream.removals().unwrap_or_default())?;
@@ -163,9 +163,9 @@ async fn describe(
             let partitions = (0..topic.partitions()).filter_map(|number| tables.streams().partition(topic, number));
             partitions.filter_map(progress).reduce(Progress::max)
         }
-        DescribeCompacted::Prefix(prefix) => streams_of(tables.streams(), scope.as_deref(), Access::Read, prefix, "")
-            .filter_map(progress)
-            .reduce(Progress::max),
+        DescribeCompacted::Prefix(prefix) => {
+            reach.list(tables.streams(), Access::Read, prefix, "").filter_map(progress).reduce(Progress::max)
+        }
     };
     report(log, find).await
 }

@@ -19,7 +19,7 @@ use crate::context::tails::{Batch, Bookmark, SourceKey};
 use crate::context::{NodeContext, Storage};
 use crate::disk::calls::{DiskReads, Waiter, stopping, with_permit};
 use crate::requests::ask::{inspect, read_index};
-use crate::service::access::rights::check_stream_id;
+use crate::service::access::reach::check_stream_id;
 use crate::service::read::client_feed::Shareable;
 use crate::service::read::feeds::{Reading, Source, check_not_diverged};
 use crate::service::read::subscriptions::read_failure;

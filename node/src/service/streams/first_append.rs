@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Request, Response};
 use graven_net::tls::Access;
-use graven_protocol::first_append::{CreateForAppend, FIRST_APPEND_LEVEL, FirstAppend, Form, Identity, UndoCreation};
+use graven_protocol::first_append::{CreateForAppend, FIRST_APPEND_LEVEL, FirstAppend, Identity, UndoCreation};
 use graven_protocol::operation::{self, Operation as _};
 use graven_protocol::stream_retention::{CreateStream, StreamRetention};
 use graven_replica::append::idempotency_keys::KEY_BIT;
@@ -18,7 +18,8 @@ use crate::requests::ask::{ask, submit, submitter};
 use crate::requests::refused::Refused;
 use crate::requests::write_error::WriteError;
 use crate::service::Admitted;
-use crate::service::access::rights::{check_quota, may_append};
+use crate::service::access::reach::check_stream;
+use crate::service::access::rights::admit_records;
 use crate::service::operations::execute::Execute;
 
 impl Admitted {
@@ -79,7 +80,7 @@ impl Execute for UndoCreation {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
-        caller.check_stream(&self.name, Access::Write)?;
+        check_stream(&context.log, caller, &self.name, Access::Write).await?;
         submit(&context.log, caller, self).await.map(drop)
     }
 }
@@ -97,8 +98,8 @@ async fn create(context: &NodeContext, caller: &Caller, request: CreateForAppend
     // If the caller may not append new records, create nothing, but still return an existing
     // stream. The append may succeed there all the same: it may be a retry of a stored append, or
     // consist of tombstones, which have a separate quota.
-    if let Err(failure) = check_caller(context, caller, append.form).await {
-        let existing = info(&context.log, stream.name).await?.filter(|info| !info.is_dropped);
+    if let Err(failure) = admit_records(context, caller, std::future::ready(false)).await {
+        let existing = info(&context.log, caller, &stream.name).await?.filter(|info| !info.is_dropped);
         return Ok((existing.ok_or(failure)?.id, false));
     }
 
@@ -108,12 +109,4 @@ async fn create(context: &NodeContext, caller: &Caller, request: CreateForAppend
         Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
         other => Err(Failure::unexpected(&other).into()),
     }
-}
-
-/// Makes the checks that an append meets before it reaches the replica.
-async fn check_caller(context: &NodeContext, caller: &Caller, form: Form) -> Result<(), Failure> {
-    if form == Form::Append {
-        may_append(context, caller)?;
-    }
-    check_quota(context, caller).await
 }

@@ -26,7 +26,8 @@ use graven_replica::{Answer, Replica, StreamOffset};
 
 use self::feed::first_offset_or_less;
 use super::access::audit::describe_retention;
-use super::access::rights::{check_create, check_stream_id, streams_of};
+use super::access::reach::{Reach, check_stream, check_stream_id, find_stream};
+use super::access::rights::check_create;
 use super::operations::execute::{Change, Execute, Target};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::requests::ask::{check_level, inspect, inspect_linearizable, page_of, read_index, submit};
@@ -96,13 +97,14 @@ impl Execute for SetStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
         let SetStream { name, changes } = self;
-        caller.check_stream(&name, Access::Write)?;
+        check_stream(&context.log, caller, &name, Access::Write).await?;
         let StreamChanges { keep, keep_bytes, ttl_seconds } = changes;
         let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
         check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
 
         let missing = Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}"));
-        let id = info(&context.log, name).await?.ok_or(missing)?.id;
+        let id = info(&context.log, caller, &name).await?.ok_or(missing)?.id;
+        check_stream_id(&context.log, caller, id, Access::Write).await?;
         if keep.is_none() && keep_bytes == Some(None) {
             check_lifting_size(context, id).await?;
         }
@@ -155,7 +157,7 @@ impl Execute for DescribeStream {
         caller.check_stream(&self.0, Access::Read)?;
         read_index(&context.log).await?;
 
-        let found = inspect(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let found = find_stream(&context.log, caller, &self.0, Access::Read).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
         let first = feed::first_offset(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first.0, stream.retention())))
@@ -166,8 +168,7 @@ impl Execute for DescribeLocalStream {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
-        caller.check_stream(&self.0, Access::Read)?;
-        let found = inspect(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let found = find_stream(&context.log, caller, &self.0, Access::Read).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
         // Finding the exact first offset may need an archive file from the bucket. If the bucket is
         // down, accept a lower bound, so that readers still reach new records. Readers depend on
@@ -184,18 +185,18 @@ impl Execute for DescribeFront {
 }
 
 /// Information on a stream, including all changes acknowledged before the call.
-pub(super) async fn info(log: &ReplicatedLog, name: String) -> Result<Option<StreamInfo>, Failure> {
+pub(super) async fn info(log: &ReplicatedLog, caller: &Caller, name: &str) -> Result<Option<StreamInfo>, Failure> {
     read_index(log).await?;
-    seen(log, name).await
+    seen(log, caller, name).await
 }
 
 /// Information on a stream from this node's local state, which may be outdated.
-pub(super) async fn seen(log: &ReplicatedLog, name: String) -> Result<Option<StreamInfo>, Failure> {
-    let named = move |replica: &Replica| {
-        check_level(replica.feature_level(), STREAMS_LEVEL)
-            .map(|()| replica.streams().named(&name).map(|stream| stream.info.clone()))
-    };
-    inspect(log, named).await?
+pub(super) async fn seen(log: &ReplicatedLog, caller: &Caller, name: &str) -> Result<Option<StreamInfo>, Failure> {
+    let found = find_stream(log, caller, name, Access::Read).await?;
+    if found.is_none() {
+        inspect(log, |replica| check_level(replica.feature_level(), STREAMS_LEVEL)).await??;
+    }
+    Ok(found.map(|stream| stream.info.clone()))
 }
 
 /// Returns one page of the streams whose names start with `prefix` and sort after `after`. Omits
@@ -206,12 +207,11 @@ pub(super) async fn list(
     prefix: String,
     after: String,
 ) -> Result<Response, Failure> {
-    let scope = caller.scope.clone();
+    let reach = Reach::of(caller);
     let page = move |replica: &Replica| {
         check_level(replica.feature_level(), STREAMS_LEVEL)?;
         let size = |info: &StreamInfo| info.name.len() + info.attributes.content_type.len() + NUMBERS_BYTES;
-        let found = streams_of(replica.streams(), scope.as_deref(), Access::Read, &prefix, &after)
-            .map(|stream| stream.info.clone());
+        let found = reach.list(replica.streams(), Access::Read, &prefix, &after).map(|stream| stream.info.clone());
         let (streams, more) = page_of(found, PAGE_BYTES, size);
         Ok(Response::Streams { streams, more })
     };

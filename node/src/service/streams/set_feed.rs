@@ -12,6 +12,7 @@ use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::split_partition;
 use graven_raft::Index;
+use graven_replica::features::streams::derived::BaseName;
 use graven_replica::features::streams::table::Stream;
 use graven_replica::workers::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor, may_have_had_record};
 use graven_replica::{LogOffset, Replica, StreamOffset, View};
@@ -25,7 +26,7 @@ use crate::context::tails::{Batch, Bookmark, SourceKey};
 use crate::disk::calls::{Waiter, stopping};
 use crate::handle::budget::BudgetCharge;
 use crate::requests::ask::{inspect, read_index};
-use crate::service::access::rights::streams_of;
+use crate::service::access::reach::{Reach, check_stream};
 use crate::service::read::client_feed::Shareable;
 use crate::service::read::feeds::{Reading, Source, check_not_diverged};
 use crate::service::read::subscriptions::{Expired, check_not_beyond, start_offset};
@@ -90,6 +91,7 @@ struct FinishedRead {
 struct Members {
     set: StreamSet,
     caller: Caller,
+    reach: Reach,
 }
 
 impl Members {
@@ -97,12 +99,17 @@ impl Members {
     fn may_have(&self, name: &str) -> bool {
         match &self.set {
             StreamSet::Topic { name: topic, .. } => name == topic || split_partition(name).0 == topic,
-            StreamSet::Prefix(prefix) => name.starts_with(prefix) && self.may_read(name),
+            StreamSet::Prefix(prefix) => {
+                name.starts_with(prefix)
+                    && self.reach.scope().is_none_or(|scope| scope.allows_stream(name, Access::Read))
+            }
         }
     }
 
-    fn may_read(&self, name: &str) -> bool {
-        self.caller.scope.as_ref().is_none_or(|scope| scope.allows_stream(name, Access::Read))
+    /// Whether a changed stream only has a name like those that the reader of a prefix reaches.
+    fn excludes(&self, stream: &Stream, base: BaseName) -> bool {
+        matches!(self.set, StreamSet::Prefix(_))
+            && !self.reach.has_found(&stream.info.name, Some(stream), base, Access::Read)
     }
 
     /// Decides from which offset the subscription reads `stream`. Returns `None` if the stream does
@@ -126,7 +133,9 @@ impl Members {
     fn topic<'a>(&self, replica: &'a Replica) -> Result<&'a Arc<Stream>, Failure> {
         let StreamSet::Topic { name, id, .. } = &self.set else { return Err(topic_gone()) };
         let topic = replica.streams().named(name).filter(|topic| topic.info.id == *id && !topic.info.is_dropped);
-        topic.ok_or_else(topic_gone)
+        let topic = topic.ok_or_else(topic_gone)?;
+        self.reach.find(replica.streams(), name, Access::Read)?;
+        Ok(topic)
     }
 
     /// Returns one page of the subscribed streams whose names sort after `after`, and whether more
@@ -134,9 +143,7 @@ impl Members {
     fn page(&self, replica: &Replica, after: &str, misses: Misses) -> Result<(Vec<Joined>, bool), Failure> {
         let streams: Vec<_> = match &self.set {
             StreamSet::Prefix(prefix) => {
-                streams_of(replica.streams(), self.caller.scope.as_deref(), Access::Read, prefix, after)
-                    .take(PAGE_STREAMS)
-                    .collect()
+                self.reach.list(replica.streams(), Access::Read, prefix, after).take(PAGE_STREAMS).collect()
             }
             StreamSet::Topic { .. } => {
                 let topic = self.topic(replica)?;
@@ -188,10 +195,10 @@ pub(crate) fn open<'a>(
             _ => Misses::Nothing,
         };
         if let StreamSet::Topic { name, .. } = &set {
-            caller.check_stream(name, Access::Read)?;
+            check_stream(&context.log, caller, name, Access::Read).await?;
         }
 
-        let members = Arc::new(Members { set, caller: caller.clone() });
+        let members = Arc::new(Members { set, caller: caller.clone(), reach: Reach::of(caller) });
         let in_log = if matches!(start, StreamStart::Last(_)) { StreamStart::End } else { start };
         let mut from = start_offset(context, in_log, Expired::MayBeKept).await?;
         check_not_beyond(context, from, request).await?;
@@ -340,8 +347,8 @@ impl SetFeed {
 
         let mut changed = HashMap::new();
         let mut dropped = HashSet::new();
-        for Change { id, state } in changes {
-            if let Some(state) = state {
+        for Change { id, state, base } in changes {
+            if let Some(state) = state.filter(|state| !self.members.excludes(state, base)) {
                 changed.insert(id, state);
             } else {
                 dropped.insert(id);
@@ -498,7 +505,10 @@ impl Source for SetFeed {
 
 impl Shareable for SetFeed {
     fn key(&self) -> SourceKey {
-        SourceKey::Set { set: self.members.set.clone(), scope: self.members.caller.scope.clone() }
+        let Members { set, caller, .. } = &*self.members;
+        let is_filtered = caller.scope.is_some() && matches!(set, StreamSet::Prefix(_));
+        let reader = is_filtered.then(|| Arc::clone(&caller.name));
+        SourceKey::Set { set: set.clone(), scope: caller.scope.clone(), reader }
     }
 
     fn is_following(&self) -> bool {

@@ -16,9 +16,9 @@ use graven_replica::features::producers::ProducerWindow;
 
 use crate::handle::NodeHandle;
 use crate::requests::ask::{inspect, inspect_linearizable, report, report_linearizable, submit};
+use crate::service::Admitted;
 use crate::service::access::audit::audited;
 use crate::service::operations::execute::{Change, Target};
-use crate::service::{Admitted, work};
 
 impl NodeHandle {
     /// The range of log offsets in which this node still remembers the idempotent Kafka producer of
@@ -105,8 +105,10 @@ fn committed(replica: &Replica, group: &str, stream: u64) -> Option<(i64, String
 impl Admitted {
     /// Checks the caller's right to the offsets of `group` in `topic`.
     pub fn check_offsets(&self, group: &str, topic: &str) -> Result<(), Failure> {
-        self.caller
-            .check_scope(|scope| work::allows(scope, topic, group), || format!("use the group {group:?} in {topic:?}"))
+        self.caller.check_scope(
+            |scope| scope.allows(topic, scope.access_for_cursor(group)),
+            || format!("use the group {group:?} in {topic:?}"),
+        )
     }
 
     /// Changes a consumer group. Fails unless this node leads. Does not check the caller's rights.

@@ -20,7 +20,8 @@ use graven_replica::{Answer, Replica, StreamOffset};
 
 use super::Admitted;
 use super::access::audit::describe_retention;
-use super::access::rights::{check_stream_id, streams_of};
+use super::access::reach::{Reach, check_growth, check_stream, check_stream_id};
+use super::access::rights::check_create;
 use super::operations::execute::{Change, Execute, Target};
 use super::storage::archive::compacted;
 use super::storage::space::check_compaction_lag;
@@ -38,7 +39,7 @@ impl Execute for CreateTopic {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
-        match submit(&context.log, caller, new_topic(context, caller, self)?).await? {
+        match submit(&context.log, caller, new_topic(context, caller, self).await?).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
             other => Err(Failure::unexpected(&other).into()),
         }
@@ -46,10 +47,10 @@ impl Execute for CreateTopic {
 }
 
 /// Checks the caller's rights and the settings of a topic that is to be created.
-fn new_topic(context: &NodeContext, caller: &Caller, request: CreateTopic) -> Result<TopicCommand, Failure> {
+async fn new_topic(context: &NodeContext, caller: &Caller, request: CreateTopic) -> Result<TopicCommand, Failure> {
     let CreateStream { name, attributes, is_closed, source, retention } = request.stream;
-    caller.check_stream(&name, Access::Write)?;
-    check_partitions(caller, &name, request.partitions)?;
+    check_create(&context.log, caller, &name, None).await?;
+    check_growth(&context.log, caller, &name, request.partitions).await?;
     check_compaction_lag(&context.local, caller, &Default::default(), &request.settings)?;
     check(&attributes, retention)?;
 
@@ -72,7 +73,7 @@ impl Execute for CreateOnce {
             let command = StreamCommand::Create(new_stream(log, caller, topic.stream).await?);
             submit(log, caller, WithNonce { command, nonce }).await?
         } else {
-            let command = new_topic(context, caller, topic)?;
+            let command = new_topic(context, caller, topic).await?;
             submit(log, caller, WithNonce { command, nonce }).await?
         };
 
@@ -106,7 +107,7 @@ impl Execute for ChangeTopic {
             None => inspect_linearizable(&context.log, find).await?,
         };
         if let Some(stream) = found {
-            check_partitions(caller, &stream.info.name, self.partitions.unwrap_or(1))?;
+            check_growth(&context.log, caller, &stream.info.name, self.partitions.unwrap_or(1)).await?;
             if let Some(settings) = &self.settings {
                 check_compaction_lag(&context.local, caller, stream.settings(), settings)?;
             }
@@ -124,6 +125,7 @@ impl Execute for FindPartitions {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<FoundPartitions>, Refused> {
         caller.check_stream(&self.topic, Access::Read)?;
         catch_up_on_routing(&context.log, Some(vec![self.topic.clone()])).await?;
+        check_stream(&context.log, caller, &self.topic, Access::Read).await?;
 
         let find = move |replica: &Replica| {
             let topic = replica.streams().named(&self.topic).filter(|topic| !topic.info.is_dropped)?;
@@ -151,13 +153,6 @@ async fn catch_up_on_routing(log: &ReplicatedLog, topics: Option<Vec<String>>) -
         read_index(log).await?;
     }
     Ok(())
-}
-
-/// Checks the caller's right to a topic's partitions. A right to the name `T` also covers the
-/// streams `T/1` and `T/failed`. But if `T/failed` is itself used as a topic, the right does not
-/// cover its partition `T/failed/1`. The same holds for `T/1/1`.
-fn check_partitions(caller: &Caller, topic: &str, partitions: u32) -> Result<(), Failure> {
-    if partitions > 1 { caller.check_stream(&format!("{topic}/1"), Access::Write) } else { Ok(()) }
 }
 
 /// A partition and its topic, as this node knew them at one moment.
@@ -198,7 +193,7 @@ impl Admitted {
 
     /// Looks up a partition in this node's state, which may be outdated.
     pub async fn cached_partition(&self, topic: &str, number: u32, access: Access) -> Result<Partition, Failure> {
-        self.caller.check_stream(topic, access)?;
+        check_stream(&self.node.context.log, &self.caller, topic, access).await?;
         let name = topic.to_owned();
         let find = move |replica: &Replica| {
             let topic = replica.streams().named(&name)?;
@@ -220,7 +215,7 @@ impl Admitted {
         access: Access,
     ) -> BoxFuture<'a, Result<Vec<Arc<Stream>>, Failure>> {
         Box::pin(async move {
-            self.caller.check_stream(topic, access)?;
+            check_stream(&self.node.context.log, &self.caller, topic, access).await?;
             let name = topic.to_owned();
             let find = move |replica: &Replica| {
                 let Some(topic) = replica.streams().named(&name) else { return Vec::new() };
@@ -248,7 +243,7 @@ impl Admitted {
             numbers.into_iter().filter(|number| *number < topic.partitions()).filter_map(partition).collect()
         };
         Box::pin(async move {
-            self.caller.check_stream(topic, access)?;
+            check_stream(&self.node.context.log, &self.caller, topic, access).await?;
             inspect(&self.node.context.log, find).await
         })
     }
@@ -285,17 +280,17 @@ impl Admitted {
     /// that the caller may not read.
     pub fn cached_streams_by_id(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Arc<Stream>>>, Failure>> {
         Box::pin(async move {
-            let is_visible = |stream: &Arc<Stream>| {
-                !stream.info.is_dropped && self.caller.check_stream(&stream.info.name, Access::Read).is_ok()
-            };
             let mut all = Vec::new();
             for page in ids.chunks(PAGE_STREAMS).map(<[u64]>::to_vec) {
+                let reach = Reach::of(&self.caller);
                 let find = move |replica: &Replica| -> Vec<Option<Arc<Stream>>> {
-                    page.into_iter().map(|id| replica.streams().get(id).cloned()).collect()
+                    let streams = replica.streams();
+                    let is_visible = |stream: &&Arc<Stream>| {
+                        !stream.info.is_dropped && reach.has_stream(streams, &stream.info.name, Access::Read)
+                    };
+                    page.into_iter().map(|id| streams.get(id).filter(is_visible).cloned()).collect()
                 };
-                all.extend(
-                    inspect(&self.node.context.log, find).await?.into_iter().map(|found| found.filter(is_visible)),
-                );
+                all.extend(inspect(&self.node.context.log, find).await?);
             }
             Ok(all)
         })
@@ -308,12 +303,9 @@ impl Admitted {
             let mut found = Vec::new();
             let mut after = String::new();
             loop {
-                let scope = self.caller.scope.clone();
+                let reach = Reach::of(&self.caller);
                 let page = move |replica: &Replica| -> Vec<Arc<Stream>> {
-                    streams_of(replica.streams(), scope.as_deref(), Access::Read, "", &after)
-                        .take(PAGE_STREAMS)
-                        .cloned()
-                        .collect()
+                    reach.list(replica.streams(), Access::Read, "", &after).take(PAGE_STREAMS).cloned().collect()
                 };
                 let page = inspect(&self.node.context.log, page).await?;
                 let Some(last) = page.last() else { return Ok(found) };

@@ -20,7 +20,7 @@ use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, StreamHead};
-use graven_protocol::work::{WorkRecord, dead_letter_stream};
+use graven_protocol::work::{DEAD_LETTER_PRODUCER, WorkRecord, dead_letter_stream};
 use graven_replica::features::streams::table::{NewStream, Stream, StreamCommand};
 use graven_replica::features::work::queue::{Delivery, State};
 use graven_replica::features::work::table::{CursorChange, CursorKey};
@@ -33,10 +33,11 @@ use super::reads::read;
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
-use crate::requests::ask::{ask, inspect, report};
+use crate::requests::ask::{ask, inspect, inspect_linearizable, report};
 use crate::requests::write_error::WriteError;
 use crate::service::access::rights::check_dead_letters;
 use crate::service::append::embedded::send_here;
+use crate::service::streams::feed::gone;
 
 const PAUSE: Duration = Duration::from_millis(500);
 /// A failed record's metadata is copied into its dead letter only up to this size. The copy is
@@ -125,6 +126,7 @@ async fn move_letters(
 
     let node = Caller::new(log.local.config.name.as_str(), Role::Admin);
     let target = open_target(log, &stream).await?;
+    check_target(log, &target, key).await?;
     let mut last = None;
     let mut stored = Ok(());
     for failed in letters {
@@ -241,6 +243,31 @@ async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<Target, Fai
     }
 }
 
+/// Fails if `target` is another caller's ordinary stream. A dead letter there would give everybody
+/// who reaches the queue's stream access to the other records.
+async fn check_target(log: &ReplicatedLog, target: &Target, key: &CursorKey) -> Result<(), Failure> {
+    let id = target.id;
+    let key = key.clone();
+    let takes_letters = move |replica: &Replica| {
+        let streams = replica.streams();
+        Some(streams.get(id)?.takes_dead_letters(streams.get(key.0)?, replica.stream_cursors().get(&key)?))
+    };
+    let verdict = match inspect(log, takes_letters.clone()).await? {
+        None => inspect_linearizable(log, takes_letters).await?,
+        known => known,
+    };
+    if verdict.ok_or_else(gone)? {
+        return Ok(());
+    }
+
+    let name = &target.name;
+    let message = format!(
+        "{name:?} is another caller's stream, and has no dead letters; copy its records to a stream with another \
+         name, and run `graven stream drop {name}`"
+    );
+    Err(Failure::refused(ErrorCode::Conflict, message))
+}
+
 /// Appends `letter`, the dead letter with the serial number `number` from the cursor `key`.
 /// Succeeds without a duplicate if an earlier attempt already stored it.
 async fn append_once(
@@ -252,7 +279,11 @@ async fn append_once(
 ) -> Result<(), Failure> {
     let (_, cursor) = key;
     for spare in 0..PRODUCER_IDS {
-        let id = if spare == 0 { format!("cursor {cursor}") } else { format!("cursor {cursor} {spare}") };
+        let id = if spare == 0 {
+            format!("{DEAD_LETTER_PRODUCER}{cursor}")
+        } else {
+            format!("{DEAD_LETTER_PRODUCER}{cursor} {spare}")
+        };
         let producer = Producer { id, epoch: number, sequence: 0 };
         let Err(error) = append(log, target, producer, letter).await else { return Ok(()) };
         let epoch = match error.reason {

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use graven_net::server::{Caller, Failure};
-use graven_net::tls::{Access, Scope};
+use graven_net::tls::Access;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, Unfinished};
 use graven_replica::StreamOffset;
@@ -14,11 +14,11 @@ use graven_replica::features::streams::table::Stream;
 use graven_replica::features::work::queue::{Delivery, State, WorkQueue};
 
 use super::reads::read;
-use super::{allows, named, stream_of};
+use super::{named, stream_of};
 use crate::context::NodeContext;
 use crate::requests::ask::{report, report_linearizable};
 use crate::requests::refused::Refused;
-use crate::service::access::rights::streams_of;
+use crate::service::access::reach::Reach;
 use crate::service::operations::execute::Execute;
 
 /// Cursors per page of a listing. Kept small because each cursor may cost a read of the log, to
@@ -31,7 +31,7 @@ impl Execute for DescribeCursors {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(Vec<CursorInfo>, bool), Refused> {
-        let scope = caller.scope.clone();
+        let reach = Reach::of(caller);
         let mut found = match self {
             DescribeCursors::One(cursor) => {
                 let key = (stream_of(&context.log, caller, &cursor).await?.info.id, cursor.name);
@@ -45,16 +45,12 @@ impl Execute for DescribeCursors {
             }
             DescribeCursors::List { stream, after } => {
                 if let Some(stream) = &stream {
-                    caller.check_stream(stream, Access::Read)?;
-                    named(&context.log, stream).await?;
+                    named(&context.log, caller, stream, Access::Read).await?;
                 }
                 let after = after.unwrap_or(CursorName { stream: String::new(), name: String::new() });
-                report_linearizable(&context.log, move |tables| {
-                    list(tables, scope.as_deref(), stream.as_deref(), &after)
-                })
-                .await?
+                report_linearizable(&context.log, move |tables| list(tables, &reach, stream.as_deref(), &after)).await?
             }
-            DescribeCursors::Lagging => return Ok((lagging(context, scope).await?, false)),
+            DescribeCursors::Lagging => return Ok((lagging(context, reach).await?, false)),
         };
 
         let more = found.len() > PAGE;
@@ -66,28 +62,27 @@ impl Execute for DescribeCursors {
 /// Lists the cursors that sort after `after`, by stream name and then by cursor name.
 /// `only` limits the list to one stream. Returns up to `PAGE + 1` cursors, so that the caller can
 /// tell whether more follow.
-fn list(tables: &TableView, scope: Option<&Scope>, only: Option<&str>, after: &CursorName) -> CursorRows {
+fn list(tables: &TableView, reach: &Reach, only: Option<&str>, after: &CursorName) -> CursorRows {
     let current = tables.streams().named(only.unwrap_or(&after.stream));
-    let later = streams_of(tables.streams(), scope, Access::Read, "", &after.stream).take_while(|_| only.is_none());
+    let later = reach.list(tables.streams(), Access::Read, "", &after.stream).take_while(|_| only.is_none());
     let streams =
         current.map(|stream| (stream, after.name.as_str())).into_iter().chain(later.map(|stream| (stream, "")));
     let cursors = streams.flat_map(|(stream, after)| {
         tables.stream_cursors().of_stream(stream.info.id, after).map(move |(name, queue)| (stream, name, queue))
     });
-    let allowed = cursors.filter(|(stream, name, _)| scope.is_none_or(|scope| allows(scope, &stream.info.name, name)));
+    let allowed = cursors.filter(|(stream, name, _)| reach.has_cursor(tables.streams(), &stream.info.name, name));
     allowed.take(PAGE + 1).map(|(stream, name, queue)| describe(tables, stream, name, queue)).collect()
 }
 
 /// Returns one page of the cursors with the largest lag, from this node's local state.
-pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) -> Result<Vec<CursorInfo>, Failure> {
+pub(crate) async fn lagging(context: &NodeContext, reach: Reach) -> Result<Vec<CursorInfo>, Failure> {
     let find = move |tables: &TableView| -> CursorRows {
         let all = tables
             .stream_cursors()
             .iter()
             .filter_map(|((id, name), queue)| Some((tables.streams().get(*id)?, name, queue)));
-        let mut all: Vec<_> = all
-            .filter(|(stream, name, _)| scope.as_ref().is_none_or(|scope| allows(scope, &stream.info.name, name)))
-            .collect();
+        let mut all: Vec<_> =
+            all.filter(|(stream, name, _)| reach.has_cursor(tables.streams(), &stream.info.name, name)).collect();
         all.sort_by_cached_key(|(stream, _, queue)| std::cmp::Reverse(stream.next_offset().since(queue.offset())));
         all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(tables, stream, name, queue)).collect()
     };

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Outcome};
 use graven_net::task;
-use graven_net::tls::{Role, Scope};
+use graven_net::tls::{Access, Role, Scope};
 use graven_net::wall_clock::now_ms;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::split_partition;
@@ -31,6 +31,7 @@ use graven_replica::{LogOffset, Replica, StreamOffset};
 use tokio::time::{Instant, timeout_at};
 
 use self::reads::{Records, read, size};
+use super::access::reach::Reach;
 use super::operations::execute::{Change, Execute, Target};
 use super::streams::feed::{follow, unread};
 use crate::context::{NodeContext, ReplicatedLog};
@@ -50,12 +51,6 @@ const CHECK_DRAINED_EVERY: Duration = Duration::from_secs(1);
 /// workers get later records, which may be readable.
 const UNDELIVERED_DELAY_MS: u64 = 2000;
 
-/// Whether `scope` permits using a cursor. Write access to a stream covers all its cursors. Read
-/// access covers only the cursors that the scope names.
-pub(super) fn allows(scope: &Scope, stream: &str, cursor: &str) -> bool {
-    scope.allows_stream(stream, scope.access_for_cursor(cursor))
-}
-
 /// Checks the caller's right to a cursor, and looks up its stream.
 pub(super) async fn stream_of(
     log: &ReplicatedLog,
@@ -63,28 +58,46 @@ pub(super) async fn stream_of(
     cursor: &CursorName,
 ) -> Result<Arc<Stream>, Failure> {
     check_cursor(caller, cursor)?;
-    named(log, &cursor.stream).await
+    named(log, caller, &cursor.stream, Reach::of(caller).access_for_cursor(&cursor.name)).await
 }
 
+/// Refuses a cursor that the caller cannot reach, judging by the names alone.
 pub(super) fn check_cursor(caller: &Caller, CursorName { stream, name }: &CursorName) -> Result<(), Failure> {
-    caller.check_scope(|scope| allows(scope, stream, name), || format!("use the cursor {name:?} of {stream:?}"))
+    let may_reach = |scope: &Scope| scope.allows_stream(stream, scope.access_for_cursor(name));
+    caller.check_scope(may_reach, || format!("use the cursor {name:?} of {stream:?}"))
 }
 
-/// Looks up the stream with this name. Asks the leader only if the stream is missing from this
-/// node's local state, or is being dropped.
-pub(super) async fn named(log: &ReplicatedLog, name: &str) -> Result<Arc<Stream>, Failure> {
+/// Looks up the stream with this name, if the caller has `access` to it. Asks the leader only if
+/// the stream is missing from this node's local state, is being dropped, or is out of reach.
+pub(super) async fn named(
+    log: &ReplicatedLog,
+    caller: &Caller,
+    name: &str,
+    access: Access,
+) -> Result<Arc<Stream>, Failure> {
+    caller.check_stream(name, access)?;
+    let reach = Reach::of(caller);
     let owned = name.to_owned();
-    let find =
-        move |replica: &Replica| replica.streams().named(&owned).filter(|stream| !stream.info.is_dropped).cloned();
+    let find = move |replica: &Replica| {
+        let streams = replica.streams();
+        let is_gone = |name: &str| streams.named(name).is_none_or(|stream| stream.info.is_dropped);
+        // The consumers of a dropped topic are told of the drop, and not of missing rights.
+        if is_gone(&owned) && is_gone(split_partition(&owned).0) {
+            return Ok(None);
+        }
+        reach.find(streams, &owned, access).map(|found| found.filter(|stream| !stream.info.is_dropped))
+    };
     let find_settled = {
         let find = find.clone();
-        move |replica: &Replica| find(replica).filter(|stream| !replica.streams().has_pending_drop(&stream.info.name))
+        move |replica: &Replica| {
+            find(replica).ok()?.filter(|stream| !replica.streams().has_pending_drop(&stream.info.name))
+        }
     };
     if let Some(stream) = inspect(log, find_settled).await? {
         return Ok(stream);
     }
 
-    let found = inspect_linearizable(log, find).await?;
+    let found = inspect_linearizable(log, find).await??;
     found.ok_or_else(|| {
         Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}; `graven stream create` makes one"))
     })
@@ -102,13 +115,18 @@ pub(super) async fn change(
 
 /// Converts `start` to an offset in the named stream. Linearizable: it sees all acknowledged
 /// appends.
-async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Result<StreamOffset, Failure> {
+async fn resolve(
+    context: &NodeContext,
+    caller: &Caller,
+    name: &str,
+    start: StreamStart,
+) -> Result<StreamOffset, Failure> {
     if let StreamStart::Offset(offset) = start {
         return Ok(StreamOffset(offset));
     }
 
     inspect_linearizable(&context.log, |_| ()).await?;
-    let stream = named(&context.log, name).await?;
+    let stream = named(&context.log, caller, name, Access::Read).await?;
     let reader = context.storage.records.clone();
     let first = LogOffset(context.log.view.borrow().first_offset);
     let found =
@@ -148,11 +166,14 @@ impl Execute for MoveCursorOf {
         check_cursor(caller, request.cursor())?;
 
         let name = request.cursor().stream.clone();
+        let reach = Reach::of(caller);
+        let access = reach.access_for_cursor(&request.cursor().name);
         let find = move |replica: &Replica| {
             let live = |name: &str| replica.streams().named(name).filter(|stream| !stream.info.is_dropped);
             let has_id = |name: &str| live(name).is_some_and(|stream| stream.info.id == stream_id);
-            let is_same = has_id(&name) || has_id(split_partition(&name).0);
-            live(&name).filter(|_| is_same).cloned().ok_or_else(|| dropped_during_read(&name))
+            let is_same = has_id(&name) || (replica.streams().is_partition(&name) && has_id(split_partition(&name).0));
+            let found = if is_same { reach.find(replica.streams(), &name, access)? } else { None };
+            found.ok_or_else(|| dropped_during_read(&name))
         };
         let stream = inspect_linearizable(&context.log, find).await??;
 
@@ -171,7 +192,7 @@ async fn move_cursor(
     let wanted = match *request {
         MoveCursor::Create { start, .. } => {
             check_not_future(start)?;
-            CursorChange::Create(resolve(context, &cursor.stream, start).await?)
+            CursorChange::Create(resolve(context, caller, &cursor.stream, start).await?)
         }
         // Moving a cursor past records that workers have not finished discards that work. Only
         // an admin may do so, and only without an `expected` offset. A reader such as
@@ -204,7 +225,7 @@ impl Execute for ManageCursor {
         let ManageCursor(cursor, management) = self;
         let stream = stream_of(&context.log, caller, &cursor).await?;
         let wanted = match management {
-            Management::Set(start) => CursorChange::Set(resolve(context, &cursor.stream, start).await?),
+            Management::Set(start) => CursorChange::Set(resolve(context, caller, &cursor.stream, start).await?),
             Management::Drop => CursorChange::Drop,
             Management::Retry(offsets) => CursorChange::Retry(stream_offsets(offsets)),
             Management::Skip(offsets) => {

@@ -145,7 +145,7 @@ impl Execute for CountPartitions {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u32, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
         read_index(&context.log).await?;
-        Ok(named(&context.log, &self.0).await?.partitions())
+        Ok(named(&context.log, caller, &self.0, Access::Read).await?.partitions())
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use graven_net::server::{Caller, Failure};
-use graven_net::tls::{Access, Scope};
+use graven_net::tls::Access;
 use graven_protocol::topic_work::{DescribeTopicCursor, PartitionCursor, TopicCursorInfo};
 use graven_protocol::work::{CursorInfo, CursorName};
 use graven_replica::features::reports::view::TableView;
@@ -13,11 +13,12 @@ use graven_replica::features::work::queue::{UNFINISHED_MAX, WorkQueue};
 use graven_replica::features::work::topic::partitions_of;
 
 use super::info::{CursorRows, describe, holders, unfinished, with_ages};
+use super::named;
 use super::topic::{TopicCursor, partitions_max};
-use super::{allows, named};
 use crate::context::NodeContext;
 use crate::requests::ask::{read_index, report};
 use crate::requests::refused::Refused;
+use crate::service::access::reach::Reach;
 use crate::service::operations::execute::Execute;
 use crate::service::streams::feed::first_offset;
 
@@ -32,11 +33,9 @@ impl Execute for DescribeTopicCursor {
                 report(&context.log, move |tables| summary(tables, id, name, UNFINISHED_MAX)).await?
             }
             DescribeTopicCursor::After(CursorName { stream, name }) => {
-                caller.check_stream(&stream, Access::Read)?;
-                let id = named(&context.log, &stream).await?.info.id;
-                let scope = caller.scope.clone();
-                let next =
-                    move |tables: &TableView| summary(tables, id, after(tables, scope.as_deref(), id, &name)?, 0);
+                let id = named(&context.log, caller, &stream, Access::Read).await?.info.id;
+                let reach = Reach::of(caller);
+                let next = move |tables: &TableView| summary(tables, id, after(tables, &reach, id, &name)?, 0);
                 report(&context.log, next).await?
             }
         };
@@ -48,12 +47,12 @@ impl Execute for DescribeTopicCursor {
 
 /// The first cursor name after `name` in the topic `id`, skipping the cursors that `scope` does not
 /// permit.
-fn after(tables: &TableView, scope: Option<&Scope>, id: u64, name: &str) -> Option<String> {
+fn after(tables: &TableView, reach: &Reach, id: u64, name: &str) -> Option<String> {
     let partitions = partitions_of(tables.streams(), id);
     let topic = partitions.first()?;
     let is_allowed = |name: &&str| {
-        scope.is_none_or(|scope| allows(scope, &topic.info.name, name))
-            && topic.partitions() <= partitions_max(scope, &topic.info.name, name)
+        reach.has_cursor(tables.streams(), &topic.info.name, name)
+            && topic.partitions() <= partitions_max(reach.scope(), &topic.info.name, name)
     };
     let next = |stream: &&Arc<Stream>| {
         tables.stream_cursors().of_stream(stream.info.id, name).map(|(name, _)| name).find(is_allowed)

@@ -5,6 +5,7 @@
 //! first needed record.
 
 pub mod commands;
+pub mod derived;
 pub(crate) mod entry;
 pub mod first_append;
 pub(crate) mod front;

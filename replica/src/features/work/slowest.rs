@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use graven_protocol::ErrorCode;
 use graven_protocol::topics::{partition_name, split_partition};
-use graven_protocol::work::is_dead_letter_stream;
+use graven_protocol::work::{DEAD_LETTER_PRODUCER, is_dead_letter_stream};
 
 use super::table::{CursorChange, CursorCommand, StreamCursors};
 use crate::effect::Rejection;
@@ -104,7 +104,8 @@ impl<'a> Slowest<'a> {
     fn awaits_redrive(&self, letters: &Stream) -> bool {
         // A queue's dead letters have the producer id `cursor NAME`, or as a fallback `cursor NAME
         // N`.
-        let queues = || letters.producer_ids().filter_map(|id| id.strip_prefix("cursor ")?.split(' ').next());
+        let queues =
+            || letters.producer_ids().filter_map(|id| id.strip_prefix(DEAD_LETTER_PRODUCER)?.split(' ').next());
         is_dead_letter_stream(&letters.info.name)
             && queues().any(|name| self.has_cursor(letters, name))
             && queues().any(|name| !self.has_cursor(letters, name))

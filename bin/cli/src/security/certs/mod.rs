@@ -58,7 +58,7 @@ enum Action {
     Client {
         /// The client
         name: String,
-        /// Its permissions: monitor (no data), read, append (includes read) or admin (includes both)
+        /// Its permissions: monitor (no data), read, append (includes read) or admin (all)
         #[arg(long, value_name = "ROLE", value_parser = parse_role)]
         role: RoleOption,
         #[command(flatten)]
@@ -86,7 +86,7 @@ enum Action {
         /// The new token's name
         #[arg(required = true)]
         name: Option<String>,
-        /// Its permissions: monitor (no data), read, append (includes read) or admin (includes both)
+        /// Its permissions: monitor (no data), read, append (includes read) or admin (all)
         #[arg(long, required = true, value_name = "ROLE", value_parser = parse_role)]
         role: Option<RoleOption>,
         #[command(flatten)]

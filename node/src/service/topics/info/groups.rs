@@ -12,10 +12,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use graven_net::server::{Caller, Failure};
-use graven_net::tls::{Access, Scope};
+use graven_net::tls::Access;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::topic_info::{Assignment, DescribeGroups, GroupDetails, GroupInfo, GroupPartition};
 use graven_protocol::topics::split_partition;
+use graven_protocol::work::CursorName;
 use graven_protocol::work::dead_letter_stream;
 use graven_replica::StreamOffset;
 use graven_replica::features::groups::members::{Consumers, consumers};
@@ -27,8 +28,9 @@ use super::{PAGE, first_readable, partitions_named, partitions_of, topic_of};
 use crate::context::NodeContext;
 use crate::requests::ask::{read_index, report};
 use crate::requests::refused::Refused;
+use crate::service::access::reach::{Reach, check_stream};
 use crate::service::operations::execute::Execute;
-use crate::service::work::allows;
+use crate::service::work::check_cursor;
 use crate::service::work::info::{timestamp_at, unfinished};
 
 /// Maximum number of log reads per request for finding the age of lagging records, divided equally
@@ -47,17 +49,18 @@ impl Execute for DescribeGroups {
             DescribeGroups::Lagging => return Ok((lagging(context, Some(caller)).await?, false)),
             DescribeGroups::List { topic, after } => (topic, Names::After(after)),
             DescribeGroups::One { topic, name } => {
-                let what = || format!("use the cursor {name:?} of {topic:?}");
-                caller.check_scope(|scope| allows(scope, &topic, &name), what)?;
+                check_cursor(caller, &CursorName { stream: topic.clone(), name: name.clone() })?;
+                let access = Reach::of(caller).access_for_cursor(&name);
+                check_stream(&context.log, caller, &topic, access).await?;
                 (topic, Names::Only(name))
             }
         };
-        caller.check_stream(&topic, Access::Read)?;
+        check_stream(&context.log, caller, &topic, Access::Read).await?;
         read_index(&context.log).await?;
 
         let members = Members::load(context, Some(caller), Some(&topic)).await?;
-        let scope = caller.scope.clone();
-        let find = move |tables: &TableView| of_topic(tables, scope.as_deref(), &members, &topic, &names);
+        let reach = Reach::of(caller);
+        let find = move |tables: &TableView| of_topic(tables, &reach, &members, &topic, &names);
         let mut found = report(&context.log, find).await??;
         let more = found.len() > PAGE;
         found.truncate(PAGE);
@@ -68,8 +71,8 @@ impl Execute for DescribeGroups {
 /// Returns one page of the consumer groups with the largest lag, from this node's local state.
 pub(super) async fn lagging(context: &NodeContext, caller: Option<&Caller>) -> Result<Vec<GroupInfo>, Failure> {
     let members = Members::load(context, caller, None).await?;
-    let scope = caller.and_then(|caller| caller.scope.clone());
-    let found = report(&context.log, move |tables| of_all_topics(tables, scope.as_deref(), &members)).await?;
+    let reach = caller.map(Reach::of).unwrap_or_default();
+    let found = report(&context.log, move |tables| of_all_topics(tables, &reach, &members)).await?;
     let mut groups = describe(context, found, READS_MAX).await;
     groups.sort_by_key(|group| Reverse(group.lag));
     Ok(groups)
@@ -154,18 +157,18 @@ struct StoredGroup {
 /// page; the extra group shows that more follow.
 fn of_topic(
     tables: &TableView,
-    scope: Option<&Scope>,
+    reach: &Reach,
     members: &Members,
     topic: &str,
     names: &Names,
 ) -> Result<Vec<StoredGroup>, Failure> {
-    let streams: Arc<[_]> = partitions_named(tables, scope, topic)?.into();
+    let streams: Arc<[_]> = partitions_named(tables, reach, topic)?.into();
     let is_wanted = |name: &str| {
         let is_named = match names {
             Names::Only(only) => name == only,
             Names::After(after) => name > after.as_str(),
         };
-        is_named && scope.is_none_or(|scope| allows(scope, topic, name))
+        is_named && reach.has_cursor(tables.streams(), topic, name)
     };
 
     let table = tables.stream_cursors();
@@ -200,12 +203,12 @@ fn of_topic(
 
 /// The consumer groups with the largest lag over all topics. The lag is estimated without reading
 /// the log.
-fn of_all_topics(tables: &TableView, scope: Option<&Scope>, members: &Members) -> Vec<StoredGroup> {
-    let is_allowed = |first: &Stream, name| scope.is_none_or(|scope| allows(scope, &first.info.name, name));
+fn of_all_topics(tables: &TableView, reach: &Reach, members: &Members) -> Vec<StoredGroup> {
+    let is_allowed = |first: &Stream, name| reach.has_cursor(tables.streams(), &first.info.name, name);
     let mut tallies = BTreeMap::<(u64, &str), Tally<'_>>::new();
     for ((id, name), queue) in tables.stream_cursors().iter() {
         let Some(stream) = tables.streams().get(*id) else { continue };
-        let (first, partition) = topic_of(tables, scope, stream);
+        let (first, partition) = topic_of(tables, reach, stream);
         if is_allowed(first, name) && is_allowed(stream, name) {
             tallies.entry((first.info.id, name)).or_default().queues.push((partition, queue));
         }
@@ -221,7 +224,7 @@ fn of_all_topics(tables: &TableView, scope: Option<&Scope>, members: &Members) -
     let mut ranked = Vec::new();
     for ((id, name), tally) in &tallies {
         let (streams, all_kept) = topics.entry(*id).or_insert_with(|| {
-            let streams = tables.streams().get(*id).map(|first| partitions_of(tables, scope, first));
+            let streams = tables.streams().get(*id).map(|first| partitions_of(tables, reach, first));
             let streams: Arc<[_]> = streams.unwrap_or_default().into();
             let all_kept: u64 = streams.iter().map(|stream| kept(stream)).sum();
             (streams, all_kept)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure};
-use graven_net::tls::{Access, Scope};
+use graven_net::tls::Access;
 use graven_protocol::scheduled::{DescribeScheduled, Scheduled};
 use graven_protocol::topic_info::{DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo};
 use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
@@ -19,7 +19,7 @@ use crate::context::NodeContext;
 use crate::handle::NodeHandle;
 use crate::requests::ask::{page_of, report, report_linearizable};
 use crate::requests::refused::Refused;
-use crate::service::access::rights::streams_of;
+use crate::service::access::reach::{Reach, check_stream};
 use crate::service::operations::execute::Execute;
 use crate::service::streams::feed::first_offset;
 
@@ -27,29 +27,29 @@ use crate::service::streams::feed::first_offset;
 /// the metrics.
 const PAGE: usize = 256;
 
-fn may_read(scope: Option<&Scope>, stream: &Stream) -> bool {
-    scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, Access::Read))
+fn may_read(tables: &TableView, reach: &Reach, stream: &Stream) -> bool {
+    reach.has_stream(tables.streams(), &stream.info.name, Access::Read)
 }
 
 /// Returns partition 0 of the topic that `stream` belongs to, and the partition number of `stream`.
 /// If the caller may not read that topic, `stream` is treated as a separate topic with one
 /// partition.
-fn topic_of<'a>(tables: &'a TableView, scope: Option<&Scope>, stream: &'a Arc<Stream>) -> (&'a Arc<Stream>, u32) {
+fn topic_of<'a>(tables: &'a TableView, reach: &Reach, stream: &'a Arc<Stream>) -> (&'a Arc<Stream>, u32) {
     let (name, partition) = split_partition(&stream.info.name);
     let is_topic = |first: &&Arc<Stream>| !first.info.is_dropped && partition < first.partitions();
-    let first = tables.streams().named(name).filter(is_topic).filter(|first| may_read(scope, first));
+    let first = tables.streams().named(name).filter(is_topic).filter(|first| may_read(tables, reach, first));
     first.map_or((stream, 0), |first| (first, partition))
 }
 
 /// The partitions of a topic that the caller may read, in order: either all, or only partition 0.
-fn partitions_of(tables: &TableView, scope: Option<&Scope>, first: &Stream) -> Vec<Arc<Stream>> {
+fn partitions_of(tables: &TableView, reach: &Reach, first: &Stream) -> Vec<Arc<Stream>> {
     let all = (0..first.partitions()).map_while(|partition| tables.streams().partition(first, partition));
-    all.take_while(|stream| may_read(scope, stream)).cloned().collect()
+    all.take_while(|stream| may_read(tables, reach, stream)).cloned().collect()
 }
 
 /// The partitions of the topic `name`; the result is never empty.
-fn partitions_named(tables: &TableView, scope: Option<&Scope>, name: &str) -> Result<Vec<Arc<Stream>>, Failure> {
-    let partitions = tables.streams().named(name).map(|first| partitions_of(tables, scope, first));
+fn partitions_named(tables: &TableView, reach: &Reach, name: &str) -> Result<Vec<Arc<Stream>>, Failure> {
+    let partitions = tables.streams().named(name).map(|first| partitions_of(tables, reach, first));
     partitions
         .filter(|partitions| !partitions.is_empty())
         .ok_or_else(|| Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}")))
@@ -65,11 +65,10 @@ impl Execute for DescribeScheduled {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Scheduled, Refused> {
-        caller.check_stream(&self.0, Access::Read)?;
-        let scope = caller.scope.clone();
+        check_stream(&context.log, caller, &self.0, Access::Read).await?;
+        let reach = Reach::of(caller);
         let count = move |tables: &TableView| {
-            partitions_named(tables, scope.as_deref(), &self.0)
-                .map(|partitions| tables.streams().scheduled_for(&partitions))
+            partitions_named(tables, &reach, &self.0).map(|partitions| tables.streams().scheduled_for(&partitions))
         };
         Ok(report_linearizable(&context.log, count).await??)
     }
@@ -79,9 +78,9 @@ impl Execute for DescribePartitions {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Vec<PartitionInfo>, Refused> {
-        caller.check_stream(&self.0, Access::Read)?;
-        let scope = caller.scope.clone();
-        let find = move |tables: &TableView| partitions_named(tables, scope.as_deref(), &self.0);
+        check_stream(&context.log, caller, &self.0, Access::Read).await?;
+        let reach = Reach::of(caller);
+        let find = move |tables: &TableView| partitions_named(tables, &reach, &self.0);
         let mut partitions = Vec::new();
         for (partition, stream) in (0..).zip(report_linearizable(&context.log, find).await??) {
             let first_offset = first_readable(context, &stream).await;
@@ -101,19 +100,15 @@ impl Execute for ListTopics {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(Vec<TopicInfo>, bool), Refused> {
-        let scope = caller.scope.clone();
-        Ok(report_linearizable(&context.log, move |tables| list(tables, scope.as_deref(), &self)).await?)
+        let reach = Reach::of(caller);
+        Ok(report_linearizable(&context.log, move |tables| list(tables, &reach, &self)).await?)
     }
 }
 
-fn list(
-    tables: &TableView,
-    scope: Option<&Scope>,
-    ListTopics { prefix, after }: &ListTopics,
-) -> (Vec<TopicInfo>, bool) {
-    let streams = streams_of(tables.streams(), scope, Access::Read, prefix, after);
-    let topics = streams.filter(|stream| topic_of(tables, scope, stream).1 == 0).map(|first| {
-        let partitions = partitions_of(tables, scope, first);
+fn list(tables: &TableView, reach: &Reach, ListTopics { prefix, after }: &ListTopics) -> (Vec<TopicInfo>, bool) {
+    let streams = reach.list(tables.streams(), Access::Read, prefix, after);
+    let topics = streams.filter(|stream| topic_of(tables, reach, stream).1 == 0).map(|first| {
+        let partitions = partitions_of(tables, reach, first);
         let sum = |of: fn(&Stream) -> u64| partitions.iter().map(|stream| of(stream)).sum();
         TopicInfo {
             first: first.info.clone(),
@@ -136,7 +131,7 @@ impl NodeHandle {
             let mut largest = Vec::new();
             let mut after = String::new();
             loop {
-                let (page, more) = list(tables, None, &ListTopics { prefix: String::new(), after });
+                let (page, more) = list(tables, &Reach::default(), &ListTopics { prefix: String::new(), after });
                 after = page.last().map(|last| last.first.name.clone()).unwrap_or_default();
                 largest.extend(page);
                 largest.sort_by_key(|topic| std::cmp::Reverse(topic.kept_bytes));
