@@ -14,11 +14,13 @@ mod outgrown;
 use graven_replica::features::staged::Refusal;
 use graven_replica::space::Measurement;
 use graven_replica::{Answer, Now, Rejection, Replica, RequestId};
+use graven_wal::Disk;
 
 use self::loads::Load;
 use crate::check::liveness::HEALED_US;
 use crate::check::{Checked, Violation, violated};
 use crate::cluster::Cluster;
+use crate::node::Node;
 use crate::scheduled::ScheduleRequest;
 use crate::streams::StreamRequest;
 use crate::workload::Request;
@@ -198,9 +200,15 @@ impl Cluster {
         Ok(reply)
     }
 
+    /// Whether the cluster has filled a majority of its disks. P14 does not cover a disk that
+    /// another program has filled.
     fn is_majority_full(&self) -> bool {
-        let full =
-            self.nodes.iter().filter(|node| self.replica(node.id).is_some_and(|replica| replica.view().disk_full));
+        let has_whole_disk = |node: &&Node| {
+            let size = node.disk.free_bytes().ok().map(|free| free.saturating_add(node.disk.used_bytes()));
+            size >= node.disk_bytes
+        };
+        let is_full = |node: &&Node| self.replica(node.id).is_some_and(|replica| replica.view().disk_full);
+        let full = self.nodes.iter().filter(has_whole_disk).filter(is_full);
         2 * full.count() > self.nodes.len()
     }
 }

@@ -97,7 +97,11 @@ impl Cluster {
             stored.into_iter().filter_map(|index| Some(node.disk.bytes_of(&graven_snapshot::name_of(index))?.len()))
         });
         let node = self.node(follower);
-        let has_spare = node.process.as_ref().is_some_and(|process| process.wal.has_reserve());
+        // The reserve goes only if a sealed segment can take its place.
+        let has_spare = node
+            .process
+            .as_ref()
+            .is_some_and(|process| process.wal.has_reserve() && process.reader.stats().segments > 1);
         let segment_bytes = node.options().segment_bytes;
         has_spare && sizes.max().is_some_and(|bytes| (bytes as u64) < segment_bytes / 8 * 7)
     }
