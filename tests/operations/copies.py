@@ -1,5 +1,6 @@
-"""Node directories that the real cp, tar and rsync have copied: in two passes, and over older and newer ones.
-Also the space that a node takes after a sparse copy, a reflink, or a change of its segments' size.
+"""Node directories that the real cp, tar and rsync have copied: in two passes, over older and newer ones, and over
+those of another history. Also the space that a node takes after a sparse copy, a reflink, or a change of its
+segments' size.
 
 GRAVEN_SEED sets the first seed, and GRAVEN_SECONDS the time after which no seed begins.
 """
@@ -10,7 +11,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
 
@@ -31,6 +32,8 @@ OVERWRITING = (
     "rsync -aS --ignore-times {source} {target}",
 )
 COPIERS = (*OVERWRITING, "cp -au --sparse=always {source} {target}")
+# Options with which rsync leaves a copy as an interruption would: it goes through the names in alphabetical order.
+UNFINISHED = ("--exclude released", "--include '*/' --include '*.seg' --exclude '*'")
 SPARSE_COPIERS = ("cp -a --reflink=never --sparse=always {source} {target}", "rsync -aS {source} {target}")
 # Among them are the temporary file of an interrupted rsync, and names that begin like the node's own.
 FOREIGN_FILES = (
@@ -54,9 +57,9 @@ class Log:
         self.first_offset = 0
         self.records: list[str] = []
 
-    def append(self, count: int) -> None:
+    def append(self, count: int, batch: int = 8) -> None:
         records = [f"{os.urandom(RECORD_BYTES // 2).hex()}\n" for _ in range(count)]
-        self.site.must("graven append --batch 8 --timeout 60s", "".join(records))
+        self.site.must(f"graven append --batch {batch} --timeout 60s", "".join(records))
         self.records += records
 
     def trim(self) -> None:
@@ -70,6 +73,15 @@ class Log:
             return bool(listed) and json.loads(listed)["first_offset"] >= self.first_offset - 100
 
         wait_for("the deletion of segments", lambda: all(map(has_deleted, self.site.names)), 30, 0.05)
+
+    def grow(self, random: Random) -> None:
+        """Appends and perhaps trims. The log then ends with records that are not trimmed."""
+        if random.random() < 0.9:
+            # A history with fewer entries than another one can still have more segments.
+            count = random.choice(AMOUNTS[1:])
+            self.append(count, 24 if count == AMOUNTS[-1] else random.choice((1, 8)))
+            self.trim()
+        self.append(random.choice(AMOUNTS[:3]))
 
     def check(self) -> None:
         for name in self.site.names:
@@ -160,20 +172,115 @@ def damage_after_two_passes(log: Log, random: Random) -> None:
 
 
 def unfinished_second_pass(log: Log, random: Random) -> None:
-    """A repair of such a copy could keep only the leftovers, so the first advice must be to copy again."""
+    """The first advice must be to copy again, and a repair must not prefer the leftovers to the live records."""
     site = log.site
     name = random.choice(site.names)
+    data = f"target/{name}/data"
     directories = f"hosts/{name}/ target/{name}/"
     copy_first_pass(site, name, random)
     write_and_trim(log, random)
+    log.check()
     site.stop(name)
-    site.must(f"rsync -a --checksum --exclude released {directories}")
+    site.must(f"rsync -a --checksum {random.choice(UNFINISHED)} {directories}")
 
-    if (refusal := site.run(f"graven wal verify target/{name}/data")).returncode != 0:
-        advice = refusal.stderr.split("--accept-data-loss")[0]
-        site.must(f"{advised(advice, 'rsync')} {directories}")
+    refusal = site.run(f"graven wal verify {data}")
+    live = stored(Path(data).glob("*.seg"), log.records[log.first_offset :])
+    site.run(f"graven wal repair --accept-data-loss {data}")
+    assert stored(Path(data).glob("*.seg"), live) == live, "the repair has taken live records out of the log"
+
+    advice = advised(refusal.stderr.split("--accept-data-loss")[0], "rsync") if refusal.returncode else "rsync -ac"
+    site.must(f"{advice} {directories}")
     site.must(f"rm -r hosts/{name}; mv target/{name} hosts; rmdir target")
     site.start(name)
+
+
+def stored(files: Iterable[Path], records: list[str]) -> list[str]:
+    """Those of the first and last few `records` that one of `files` contains."""
+    sample = records if len(records) <= 6 else records[:3] + records[-3:]
+    found = set()
+    for file in files:
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError):
+            content = file.read_bytes()
+            found |= {record for record in sample if record[:64].encode() in content}
+    return [record for record in sample if record in found]
+
+
+def mix_two_histories(log: Log, random: Random) -> None:
+    """The cluster returns to a cold copy and goes on. Then the files of its two histories are copied together."""
+    site = log.site
+    site.stop(*site.names)
+    site.must("cp -a hosts cold")
+    common = list(log.records)
+    first_offset = log.first_offset
+
+    start_all(site)
+    log.grow(random)
+    log.check()
+    abandoned = set(log.records[len(common) :])
+    site.stop(*site.names)
+    site.must("mv hosts abandoned; mv cold hosts")
+
+    for name in site.names:
+        site.must(f"graven recover --config hosts/{name}/graven.toml --cold-copy")
+    log.records = common
+    log.first_offset = first_offset
+    fork = len(common)
+    start_all(site)
+    log.grow(random)
+    log.check()
+    site.stop(*site.names)
+    site.must("mv hosts live")
+
+    live = log.records[max(fork, log.first_offset) :]
+    for source, target in ("live", "abandoned"), ("abandoned", "live"):
+        use_mixed_copies(site, random, source, target, live, abandoned)
+    site.must("rm -r abandoned; mv live hosts")
+    start_all(site)
+
+
+def start_all(site: Installation) -> None:
+    for name in site.names:
+        site.start(name)
+
+
+def use_mixed_copies(
+    site: Installation, random: Random, source: str, target: str, live: list[str], abandoned: set[str]
+) -> None:
+    """Copies each directory of `source` over that of `target`, and gives the result to the commands."""
+    site.must(f"cp -a {target} hosts")
+    unfinished = tuple(f"rsync -a --checksum {options} {{source}} {{target}}" for options in UNFINISHED)
+    copiers = (*COPIERS, *unfinished)
+    copied = {}
+    for name in site.names:
+        site.must(copier(random, name, source, "hosts", copiers))
+        copied[name] = stored(Path(f"hosts/{name}/data").glob("*.seg"), live)
+
+    started = []
+    for name in site.names:
+        if random.random() < 0.5:
+            site.run(f"graven wal repair --accept-data-loss hosts/{name}/data")
+        if random.random() < 0.3:
+            site.run(f"graven recover --config hosts/{name}/graven.toml --cold-copy")
+        verified = site.run(f"graven wal verify hosts/{name}/data")
+
+        if refusal := site.try_start(name):
+            assert refusal.returncode == 6 and advised(refusal.stderr, "rsync"), refusal.stderr
+            assert verified.returncode == 6, f"`wal verify` passes what the start refuses: {refusal.stderr}"
+        else:
+            started.append(name)
+
+    served = {name: site.run(f"graven read -q --node {name} --timeout 5s").stdout for name in started}
+    site.stop(*started)
+    print(f"    {len(started)} nodes have started")
+
+    for name, records in copied.items():
+        kept = stored(Path(f"hosts/{name}/data").rglob("*"), records)
+        assert kept == records, f"{name} has deleted live records"
+    # A copy that has overwritten all live records leaves nothing by which a node could know of them.
+    if all(copied[name] for name in started):
+        for name, text in served.items():
+            assert abandoned.isdisjoint(text.splitlines(keepends=True)), f"{name} serves the abandoned history"
+    site.must("rm -r hosts")
 
 
 def move_by_the_manual(log: Log, random: Random) -> None:
@@ -270,12 +377,12 @@ def is_refused_over_nodes(site: Installation, random: Random) -> bool:
 
 STEPS: list[Callable[[Log, Random], None]] = [
     move_in_two_passes,
-    move_in_two_passes,
     damage_after_two_passes,
     unfinished_second_pass,
     move_by_the_manual,
     move_to_another_host,
     put_cold_copy_back,
+    mix_two_histories,
 ]
 
 
