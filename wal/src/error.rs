@@ -211,6 +211,20 @@ pub enum OpenError {
         /// Index of the entry that does not follow from the preceding entries.
         index: u64,
     },
+    /// A node's directory has the files of two copies of its log, and nothing proves which of them
+    /// count. [`crate::Wal::open`] itself reports such a directory as damaged.
+    #[error(
+        "the files of two copies of the log are mixed: {}.seg to {}.seg do not lead to {}.seg to {}.seg, and {why}",
+        earlier.start(), earlier.end(), later.start(), later.end()
+    )]
+    Mixed {
+        /// The first group of segment files.
+        earlier: RangeInclusive<SegmentId>,
+        /// The second group of segment files.
+        later: RangeInclusive<SegmentId>,
+        /// Why the first group was not set aside, as text for the error message.
+        why: String,
+    },
     /// The log ends in a torn write. Recovery saves a copy of the torn bytes before truncating
     /// them, but the disk has no space for the copy. Nothing was changed.
     #[error(

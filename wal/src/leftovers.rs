@@ -2,19 +2,22 @@
 //!
 //! A copy in two passes, or over an older copy, keeps the segments that the log has deleted
 //! meanwhile. They do not lead to the later segments, so the log looks damaged. This module finds
-//! where the log could begin instead. Only the owner of the log can prove that the earlier files
-//! hold nothing that it needs.
+//! where the log could begin instead, and where the files of two copies meet. Only the owner of the
+//! log can tell whether the earlier files hold something that it needs.
 
 use std::io;
 
 use crate::error::{OpenError, SegmentId};
 use crate::format::{segment_name, segment_of};
 use crate::inspect;
-use crate::open::replay::Replay;
-use crate::open::{Surveyed, check_unlocked, identify, io_at, judge, list_segments, lock, replay_all, survey};
+use crate::open::recovery::RecordsIn;
+use crate::open::replay::{Ending, Replay};
+use crate::open::{Surveyed, check_unlocked, identify, judge, list_segments, lock, replay_all, survey};
 use crate::repair::TolerantDisk;
-use crate::storage::disk::{Disk, LockError, WriteMode, remove_if_there};
-use crate::types::{LogBase, Options};
+use crate::salvage::quarantine_name;
+use crate::storage::disk::{Disk, LockError, WriteMode};
+use crate::types::{Identity, LogBase, Options};
+use crate::writer::joint_release;
 
 /// The segment files before the one with which a log begins. The default is no file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -28,26 +31,46 @@ pub struct Leftovers {
 pub struct Candidates {
     /// The files.
     pub leftovers: Leftovers,
-    /// The cluster that owns the log.
-    pub cluster: u128,
+    /// The owner of the log.
+    pub identity: Identity,
     /// The entry just before the first one of the remaining log.
     pub base: LogBase,
     /// The index of the remaining log's last entry; `None` if that log is damaged.
     pub last_index: Option<u64>,
 }
 
+/// A place at which a segment does not lead to the next one in use.
+#[derive(Debug, Clone, Copy)]
+pub struct Seam {
+    /// The files before the place.
+    pub earlier: Leftovers,
+    /// What can have caused it.
+    pub cause: SeamCause,
+}
+
+/// What can have left a [`Seam`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SeamCause {
+    /// Only a copy: the earlier segment is intact, and was never followed by the later one.
+    Copy,
+    /// A copy, or the loss of a segment's end at exactly the boundary of a record.
+    LikelyCopy,
+    /// A lost file or damaged bytes, or a copy.
+    LikelyDamage,
+}
+
 impl Leftovers {
+    /// Whether the log is closed and looks damaged, as it does with leftovers.
+    pub fn are_possible<D: Disk>(disk: &D) -> bool {
+        !is_open(disk) && inspect::scan(disk).map_or_else(|error| error.is_damage(), |log| !log.damage.is_empty())
+    }
+
     /// Looks for the files without which a damaged, closed log opens, or is intact up to a later
     /// point, and begins no later than after entry `released`. Changes nothing.
     ///
     /// # Errors
     /// A file of the damaged log cannot be read.
     pub fn candidates<D: Disk>(disk: &D, released: u64) -> Result<Option<Candidates>, OpenError> {
-        let is_damaged = inspect::scan(disk).map_or_else(|error| error.is_damage(), |log| !log.damage.is_empty());
-        if !is_damaged || check_unlocked(disk).is_err() {
-            return Ok(None);
-        }
-
         let surveyed = survey(&TolerantDisk::new(disk.clone()), &list_segments(disk)?)?;
         let openings = surveyed.iter().skip(1).filter(|file| file.is_own()).filter_map(Surveyed::good);
         for first in openings.rev().filter(|opening| opening.base.index <= released) {
@@ -66,7 +89,7 @@ impl Leftovers {
             let leftovers = Leftovers { is_rest_damaged: intact_rest.is_none(), ..leftovers };
             let base = intact_rest.as_ref().map_or(first.base, |log| log.base);
             let last_index = intact_rest.map(|log| log.tail.index);
-            let candidates = Candidates { leftovers, cluster: first.identity.cluster, base, last_index };
+            let candidates = Candidates { leftovers, identity: first.identity, base, last_index };
             return Ok((base.index <= released).then_some(candidates));
         }
         Ok(None)
@@ -89,20 +112,104 @@ impl Leftovers {
         WithoutLeftovers { disk, leftovers: self }
     }
 
-    /// Durably deletes the leftovers. The log must be closed.
+    /// The segments that opening a closed log would delete, to finish a deletion that a crash has
+    /// interrupted. A copy can have brought the note of that deletion from another directory.
     ///
     /// # Errors
-    /// The log is open, or a disk error.
-    pub fn delete<D: Disk>(self, disk: &D) -> Result<(), OpenError> {
-        let _lock = lock(disk)?;
-
-        // Power fails here: any subset of the files may remain. They either lead to the rest of the
-        // log, or are found again.
-        for id in list_segments(disk)?.into_iter().filter(|id| *id < self.first_kept) {
-            remove_if_there(disk, &segment_name(id)).map_err(io_at("remove", id, 0))?;
-        }
-        disk.sync_dir().map_err(io_at("sync", 0, 0))
+    /// The directory cannot be listed.
+    pub fn of_unfinished_deletion<D: Disk>(disk: &D) -> io::Result<Option<Leftovers>> {
+        let names = disk.list()?;
+        let has_earlier = |kept: &u64| names.iter().filter_map(|name| segment_of(name)).any(|id| id < *kept);
+        let first_kept = joint_release::first_kept(&names).filter(|kept| has_earlier(kept) && !is_open(disk));
+        Ok(first_kept.map(|first_kept| Leftovers { first_kept, is_rest_damaged: false }))
     }
+
+    /// The error for a directory in which these files cannot be told from the log. `why` continues
+    /// the sentence that names both.
+    #[must_use]
+    pub fn refusal<D: Disk>(self, disk: &D, why: String) -> OpenError {
+        let names = disk.list().unwrap_or_default();
+        let ids = || names.iter().filter_map(|name| segment_of(name));
+        let range = |is_earlier: bool| {
+            let ids = ids().filter(|id| (*id < self.first_kept) == is_earlier);
+            SegmentId(ids.clone().min().unwrap_or(self.first_kept))..=SegmentId(ids.max().unwrap_or(self.first_kept))
+        };
+        OpenError::Mixed { earlier: range(true), later: range(false), why }
+    }
+
+    /// Durably moves the leftovers into a new quarantine directory, and returns its name. The log
+    /// must be closed.
+    ///
+    /// # Errors
+    /// The log is open, or [`OpenError::Mixed`] if the disk refuses the move.
+    pub fn set_aside<D: Disk>(self, disk: &D) -> Result<String, OpenError> {
+        let _lock = lock(disk)?;
+        let quarantine = quarantine_name(disk)?;
+        let ids = list_segments(disk)?;
+
+        let move_all = || {
+            disk.create_dir(&quarantine)?;
+            disk.sync_dir()?;
+            // Power fails here: any subset of the files may remain. They either lead to the rest of
+            // the log, or are found again.
+            for name in ids.into_iter().filter(|id| *id < self.first_kept).map(segment_name) {
+                disk.rename(&name, &format!("{quarantine}/{name}"))?;
+            }
+            disk.sync_subdir(&quarantine)?;
+            disk.sync_dir()
+        };
+        match move_all() {
+            Ok(()) => Ok(quarantine),
+            Err(cause) => {
+                let why =
+                    format!("the log has released the first group, which cannot be moved to {quarantine}: {cause}");
+                Err(self.refusal(disk, why))
+            }
+        }
+    }
+}
+
+/// Lists the places at which a node's segments do not continue each other. A journal has none,
+/// because its salvage leaves gaps of its own. Changes nothing.
+///
+/// # Errors
+/// There is no log, or a file cannot be read.
+pub fn seams<D: Disk>(disk: &D) -> Result<Vec<Seam>, OpenError> {
+    let disk = TolerantDisk::new(disk.clone());
+    let surveyed = survey(&disk, &list_segments(&disk)?)?;
+    let in_use: Vec<&Surveyed> = surveyed.iter().filter(|file| file.is_own()).collect();
+
+    let mut seams = Vec::new();
+    for pair in in_use.windows(2) {
+        let (Some(opening), Some(next)) = (pair[0].good(), pair[1].good()) else { continue };
+        let is_adjacent = next.segment == opening.segment + 1;
+        let leads_on = is_adjacent && Replay::new(&disk).segment(&disk, opening, pair[0].len, Some(next)).is_ok();
+        if leads_on || opening.identity.is_journal() {
+            continue;
+        }
+
+        let mut alone = Replay::new(&disk);
+        match alone.segment(&disk, opening, pair[0].len, None) {
+            Err(error) if !error.is_damage() => return Err(error),
+            _ => {}
+        }
+        let mut between = surveyed.iter().filter(|file| (opening.segment + 1..next.segment).contains(&file.id));
+        let has_only_spares_between = between.all(|file| file.records == RecordsIn::None);
+
+        let cause = match alone.ended {
+            Some(end) if end.sealed && is_adjacent => SeamCause::Copy,
+            Some(end) if !end.sealed && !is_adjacent && has_only_spares_between => SeamCause::Copy,
+            Some(end) if !end.sealed && end.ending == Ending::Clean => SeamCause::LikelyCopy,
+            _ => SeamCause::LikelyDamage,
+        };
+        seams.push(Seam { earlier: Leftovers { first_kept: next.segment, is_rest_damaged: false }, cause });
+    }
+    Ok(seams)
+}
+
+/// Whether a process may have the log open, so that its files can change at any time.
+fn is_open<D: Disk>(disk: &D) -> bool {
+    check_unlocked(disk).is_err()
 }
 
 /// Describes the first damage that keeps the log from opening; `None` if there is none.

@@ -2,11 +2,11 @@
 //! `tests/operations/copies.py` copies real nodes.
 
 use graven_frame::Chain;
-use graven_node::internals::{find_leftovers, open_without_leftovers};
+use graven_node::internals::{check_may_cut, find_leftovers, open_without_leftovers};
 use graven_snapshot::Checkpoint;
 use graven_wal::salvage::{Consent, salvage};
 use graven_wal::sim::SimDisk;
-use graven_wal::{Disk, DiskFile, HardState, Identity, LogBase, Options, Wal, WriteMode, inspect};
+use graven_wal::{Disk, DiskFile, HardState, Identity, LogBase, OpenError, Options, Wal, WriteMode, inspect};
 
 const CLUSTER: u128 = 7;
 const VOTE: HardState = HardState { term: 3, vote: Some(2) };
@@ -61,15 +61,20 @@ impl Copied {
     }
 
     fn segments(&self) -> Vec<String> {
-        self.disk.names().into_iter().filter(|name| name.ends_with(".seg")).collect()
+        segments_of(&self.disk)
     }
 
     fn assert_refused(&self) {
         let before = self.segments();
         let refusal = open_without_leftovers(self.disk.clone(), options()).map(drop).expect_err("nothing is proven");
-        assert!(refusal.is_damage(), "{refusal}");
+        assert!(refusal.is_damage() || matches!(refusal, OpenError::Mixed { .. }), "{refusal}");
         assert_eq!(self.segments(), before);
     }
+}
+
+/// The segment files, also those in subdirectories.
+fn segments_of(disk: &SimDisk) -> Vec<String> {
+    disk.names().into_iter().filter(|name| name.ends_with(".seg")).collect()
 }
 
 fn append(wal: &mut Wal<SimDisk>, count: u64) -> LogBase {
@@ -101,6 +106,54 @@ fn a_copy_opens_with_its_live_entries_and_its_vote_wherever_the_power_fails() {
                 break;
             }
         }
+    }
+}
+
+#[test]
+fn leftovers_are_moved_aside_and_not_deleted() {
+    let copied = Copied::with_gap();
+    let first = copied.segments().remove(0);
+    let bytes = copied.disk.bytes_of(&first);
+
+    open_without_leftovers(copied.disk.clone(), options()).expect("opens");
+    assert_eq!(copied.disk.bytes_of(&first), None);
+    assert_eq!(copied.disk.bytes_of(&format!("quarantine-1/{first}")), bytes);
+}
+
+#[test]
+fn segments_stay_if_another_history_has_released_their_entries() {
+    let copied = Copied::with_gap();
+    let other = LogBase { chain: Chain(1), ..copied.released };
+    graven_snapshot::note_released(&copied.disk, other.index, Some(other)).expect("noted");
+    copied.assert_refused();
+}
+
+#[test]
+fn segments_stay_beside_a_checkpoint_of_another_history() {
+    for distance in [1, 100] {
+        let copied = Copied::with_gap();
+        save(&copied.disk, LogBase { index: copied.released.index + distance, ..copied.released });
+        copied.assert_refused();
+    }
+}
+
+#[test]
+fn segments_stay_if_another_directorys_unfinished_deletion_names_them() {
+    let copied = Copied::with_gap();
+    let (wal, _) = open_without_leftovers(copied.disk.clone(), options()).expect("opens");
+    let last = wal.reader().segment_of(copied.last_index).expect("a segment");
+    wal.close().expect("closed");
+
+    copied.disk.create(&format!("deleting-before-{last}"), WriteMode::Buffered).expect("created");
+    copied.assert_refused();
+}
+
+#[test]
+fn a_copy_that_lacks_the_file_released_is_not_cut() {
+    for between in [8, 12, 40] {
+        let copied = Copied::after(between);
+        copied.disk.remove(graven_snapshot::RELEASED_FILE).expect("removed");
+        assert!(matches!(check_may_cut(&copied.disk), Err(OpenError::Mixed { .. })), "{between} entries");
     }
 }
 
@@ -145,6 +198,7 @@ fn a_salvage_beside_leftovers_keeps_the_entries_before_the_damage() {
         copied.assert_refused();
 
         let leftovers = find_leftovers(disk).expect("readable");
+        check_may_cut(&leftovers.hide(disk.clone())).expect("the damage is the log's own");
         salvage(&leftovers.hide(disk.clone()), Consent::AcceptDataLoss).expect("salvaged");
 
         let (_, log) = open_without_leftovers(disk.clone(), options()).expect("opens");

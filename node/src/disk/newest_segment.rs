@@ -11,11 +11,13 @@ use std::path::Path;
 use std::{fs, io};
 
 use graven_raft::Index;
-use graven_wal::{Identity, LogReader, SegmentId, owner};
+use graven_wal::{Disk, DiskFile, Identity, LogReader, SegmentId, owner};
 use tracing::debug;
 
 /// The file's name in the data directory.
 pub const NEWEST_SEGMENT_FILE: &str = "newest-segment";
+/// More than the file's line can have: 20 digits, a space, a checksum and a line end.
+const LINE_BYTES_MAX: usize = 32;
 
 /// Keeps the file up to date while the node runs.
 #[derive(Debug, Default)]
@@ -50,10 +52,12 @@ impl NewestSegment {
     }
 }
 
-/// Describes the loss if the log in `dir`, which ends at `last_index`, has lost its newest segment.
+/// Describes the loss if the log on `disk`, which ends at `last_index`, has lost its newest segment.
 #[must_use]
-pub fn find_lost_segment(dir: &Path, identity: &Identity, last_index: u64) -> Option<String> {
-    let text = fs::read_to_string(dir.join(NEWEST_SEGMENT_FILE)).ok()?;
+pub fn find_lost_segment<D: Disk>(disk: &D, identity: &Identity, last_index: u64) -> Option<String> {
+    let mut bytes = [0; LINE_BYTES_MAX];
+    let len = disk.open(NEWEST_SEGMENT_FILE, None).ok()?.read_at(0, &mut bytes).ok()?;
+    let text = str::from_utf8(&bytes[..len]).ok()?;
     let index: u64 = text.split(' ').next()?.parse().ok()?;
 
     (index > last_index && text == line(identity, index)).then(|| {
@@ -92,7 +96,7 @@ mod tests {
         let own = Identity { cluster: 7, node: 1, incarnation: 9 };
         let is_lost = |text: &str, last_index| {
             fs::write(dir.path().join(NEWEST_SEGMENT_FILE), text).expect("written");
-            find_lost_segment(dir.path(), &own, last_index).is_some()
+            find_lost_segment(&graven_wal::RealDisk::open(dir.path()), &own, last_index).is_some()
         };
 
         assert!(is_lost(&line(&own, 50), 49));

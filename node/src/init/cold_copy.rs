@@ -34,6 +34,16 @@ pub const OVER_NEWER_FILES: &str = "if all nodes were put back to a cold copy th
 pub const UNFINISHED_COPY: &str = "if this directory is a copy that has not run yet, repair nothing, and copy the \
     stopped original again with `rsync -a --delete --checksum`";
 
+/// The advice for a directory with the files of two copies.
+#[doc(hidden)]
+#[must_use]
+pub fn mixed_copies_advice() -> String {
+    format!(
+        "{UNFINISHED_COPY}; {OVER_NEWER_FILES}; otherwise see with `ls -l` which files were written last, move the \
+        unwanted segments and checkpoints out of the directory, and run `graven wal verify`"
+    )
+}
+
 const FILE: &str = "cold-copy";
 const KEEP_TOKENS: &str = "keep-tokens";
 const VOID_TOKENS: &str = "void-tokens";

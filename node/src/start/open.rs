@@ -64,7 +64,7 @@ pub(crate) fn open_log(
     let (wal, recovered) = open_without_leftovers(disk, log_options(config, tls))
         .map_err(|source| StartError::Log { dir: dir.clone(), source })?;
 
-    if let Some(lost) = find_lost_segment(&dir, &recovered.identity, recovered.last_index) {
+    if let Some(lost) = find_lost_segment(wal.disk(), &recovered.identity, recovered.last_index) {
         let alone = "a node without peers accepts the loss with `graven wal repair --accept-data-loss`";
         let why =
             format!("{lost}; put its own segment back if you have it; {UNFINISHED_COPY}; {OVER_NEWER_FILES}; {alone}");

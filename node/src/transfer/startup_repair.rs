@@ -39,6 +39,7 @@ use crate::addresses::peers_file::Peer;
 use crate::config::NodeConfig;
 use crate::context::bulk_identity;
 use crate::disk::damage::LogHealth;
+use crate::disk::leftovers::find_leftovers;
 use crate::disk::newest_segment::forget_newest_segment;
 use crate::errors::StartError;
 use crate::metrics::Counter;
@@ -239,6 +240,8 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         let disk = RealDisk::open(&self.config.data_dir);
         let options = log_options(self.config, &self.tls);
         let open = move || {
+            // A repair must not choose between the files of two copies.
+            find_leftovers(&disk)?;
             let origin = restore::origin(&disk);
             let mut log_repair = LogRepair::open_behind(disk.clone(), options, origin)?;
             log_repair.note_committed(restore::committed_by_checkpoints(&disk).0);

@@ -1,10 +1,13 @@
 //! Recovery at startup: finds the newest usable checkpoint, and loads the log entries after that
 //! checkpoint.
 
+use std::cmp::Ordering;
+
+use graven_frame::Chain;
 use graven_raft::{HardState, Index, NodeId, Term};
 use graven_snapshot::body::{self, BodyError};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw};
-use graven_wal::{Disk, LogReader, ReadError, Recovered};
+use graven_wal::{Disk, LogBase, LogReader, ReadError, Recovered};
 
 use crate::disk::checkpoint::{State, StateError};
 use crate::disk::proven_release::{LogExtent, proven_release};
@@ -47,7 +50,7 @@ pub enum RestoreError {
         index: u64,
     },
     /// The running hash in the checkpoint differs from the log's running hash at the same index.
-    #[error("the checkpoint at entry {index} was made from a different log: the entries differ")]
+    #[error("{} was made from a different log: the entries differ", graven_snapshot::name_of(*index))]
     Contradicted { index: u64 },
     /// The checkpoint has a different cluster id than the log.
     #[error("the checkpoint at entry {index} belongs to another cluster; it was copied here")]
@@ -120,6 +123,11 @@ pub fn restore<D: Disk>(
         return Err(RestoreError::Headless { first: recovered.first_index });
     }
 
+    let chain_at = |index| reader.header(index).ok().map(|header| header.chain);
+    if let Some(index) = checkpoint_of_other_history(disk, &recovered.base, chain_at) {
+        return Err(RestoreError::Contradicted { index });
+    }
+
     kept.reverse();
     let mut restored = Restored::of(recovered, checkpoint, kept);
     let start = restored.checkpoint.as_ref().map_or(recovered.base, |checkpoint| checkpoint.base);
@@ -128,14 +136,32 @@ pub fn restore<D: Disk>(
     Ok((restored, aside))
 }
 
+/// Finds a checkpoint that was made from another history of the log that begins after `base`, and
+/// that a copy has brought into the directory. `chain_at` reads the chain value of an entry.
+///
+/// Timestamps never fall along a log, so that also shows in a checkpoint before `base`.
+pub fn checkpoint_of_other_history<D: Disk>(
+    disk: &D,
+    base: &LogBase,
+    chain_at: impl Fn(u64) -> Option<Chain>,
+) -> Option<u64> {
+    let is_of_other_history = |found: LogBase| match found.index.cmp(&base.index) {
+        Ordering::Less => found.timestamp_ms > base.timestamp_ms,
+        Ordering::Equal => found.chain != base.chain,
+        Ordering::Greater => chain_at(found.index).is_some_and(|chain| chain != found.chain),
+    };
+    let mut stored = graven_snapshot::stored(disk).ok()?.into_iter();
+    stored.find(|index| graven_snapshot::read_base(disk, *index).is_ok_and(is_of_other_history))
+}
+
 /// The position at which the log should begin, even if its first segments are lost. It is the zero
 /// position if no entries were ever deleted. Otherwise the position is read from the file that
 /// records the last deletion of log segments, or from the checkpoint at that index. Returns `None`
 /// if both files are unreadable.
-pub fn origin<D: Disk>(disk: &D) -> Option<graven_wal::LogBase> {
+pub fn origin<D: Disk>(disk: &D) -> Option<LogBase> {
     let released = graven_snapshot::released(disk).ok()?;
     match released.index {
-        0 => Some(graven_wal::LogBase::default()),
+        0 => Some(LogBase::default()),
         index => released.base.or_else(|| graven_snapshot::load(disk, index).ok().map(|found| found.base)),
     }
 }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use graven_node::config::{LogFormat, LogSection, NodeConfig};
-use graven_node::init::cold_copy::{OVER_NEWER_FILES, UNFINISHED_COPY};
+use graven_node::init::cold_copy::{OVER_NEWER_FILES, UNFINISHED_COPY, mixed_copies_advice};
 use graven_node::init::recover::newest_place;
 use graven_node::start::daemon::{DaemonError, Options};
 use graven_node::{Fatal, StartError};
@@ -116,6 +116,9 @@ fn failure(error: &DaemonError, config: &NodeConfig, replacement: &Replacement) 
             let repair = format!("graven wal repair {} --accept-data-loss", quoted(data_dir));
             let alone = format!("a node without peers accepts the loss with `{repair}`");
             replacement.of_damaged(format!("{error}; {UNFINISHED_COPY}; {OVER_NEWER_FILES}; {alone}"), WITH_LEADER)
+        }
+        DaemonError::Start(StartError::Restore { source: RestoreError::Contradicted { .. }, .. }) => {
+            replacement.of_damaged(format!("{error}; {}", mixed_copies_advice()), WITH_LEADER)
         }
         DaemonError::Start(StartError::Read { .. } | StartError::Restore { .. }) => {
             replacement.of_damaged(format!("{error}; {UNFINISHED_COPY}; {FROM_BACKUP}"), WITH_LEADER)
@@ -293,6 +296,9 @@ fn log_failure(error: &OpenError, config: &NodeConfig, replacement: &Replacement
         }
         OpenError::WrongChain { .. } | OpenError::MissingSegment { .. } => {
             replacement.of_damaged(format!("{dir}: {error}; list the damage with `graven wal verify {dir}`"), "")
+        }
+        OpenError::Mixed { .. } => {
+            replacement.of_damaged(format!("{dir}: {error}; {}", mixed_copies_advice()), WITH_LEADER)
         }
         OpenError::Io { cause, .. } if cause.kind() == ErrorKind::ReadOnlyFilesystem => {
             Failure::internal(format!("{dir} is on a read-only file system: mount it for writing, or {SERVICE_WRITES}"))

@@ -243,6 +243,7 @@ fn failure(error: &RecoverError, config: &NodeConfig) -> Failure {
             OpenError::Damaged(_)
             | OpenError::MissingSegment { .. }
             | OpenError::WrongChain { .. }
+            | OpenError::Mixed { .. }
             | OpenError::Journal { .. },
         )
         | RecoverError::Damaged(_) => damaged(),

@@ -183,8 +183,12 @@ impl Findings {
         self.space(name, place, growth);
         self.readable_keys(node, &place.readable_keys);
         if !place.quarantined.is_empty() {
-            let what = format!("damaged files were moved to {}", place.quarantined.join(", "));
-            let advice = "check the disk (dmesg, SMART); remove the directory when it is not needed as evidence";
+            let what = format!(
+                "damaged files, or old segments that a copy had kept, were moved to {}",
+                place.quarantined.join(", ")
+            );
+            let advice = "unless the node's files were copied, check the disk (dmesg, SMART); remove the directory when \
+                the node has all records that you expect";
             self.add(Level::Warning, "quarantine", node, what, advice);
         }
         if place.cut_files > 0 {

@@ -6,11 +6,13 @@ use std::io;
 use std::path::Path;
 
 use graven_frame::Kind;
-use graven_node::init::cold_copy::{OVER_NEWER_FILES, UNFINISHED_COPY};
-use graven_node::internals::{NEWEST_SEGMENT_FILE, denial_in, find_leftovers, find_lost_segment};
+use graven_node::init::cold_copy::{OVER_NEWER_FILES, UNFINISHED_COPY, mixed_copies_advice};
+use graven_node::internals::{
+    NEWEST_SEGMENT_FILE, chains_at_checkpoints, denial_in, find_leftovers, find_lost_segment,
+};
 use graven_replica::LogOffset;
 use graven_replica::disk::proven_release::{LogExtent, proven_release};
-use graven_replica::disk::restore::origin;
+use graven_replica::disk::restore::{checkpoint_of_other_history, origin};
 use graven_replica::features::archive::table::FileId;
 use graven_replica::features::replay::ReplayedState;
 use graven_replica::workers::archive::file::is_intact;
@@ -20,7 +22,7 @@ use graven_snapshot::{Checkpoint, CheckpointError, Flaw as CheckpointFlaw};
 use graven_wal::inspect::{self, EntryInfo, Inspection};
 use graven_wal::leftovers::Leftovers;
 use graven_wal::repair::{Hole, Marker, MarkerError, find_holes};
-use graven_wal::{Disk, LogBase, OpenError, RealDisk, SegmentId};
+use graven_wal::{Disk, OpenError, RealDisk, SegmentId};
 
 /// What [`check`] found in a data directory.
 #[derive(Debug)]
@@ -79,7 +81,7 @@ pub(crate) enum Flaw {
     /// A damaged checkpoint. `spare` is true if the node can start from another checkpoint, or
     /// needs no checkpoint.
     Checkpoint { file: String, cause: CheckpointError, spare: bool },
-    /// The newest checkpoint is intact, but does not belong to this log.
+    /// A checkpoint is intact, but does not belong to this log.
     Misplaced { file: String, why: Misplaced },
     /// The log begins at entry `first`, and the checkpoint that covers the earlier entries is
     /// missing.
@@ -184,9 +186,12 @@ impl Flaw {
                 format!("{UNFINISHED_COPY}; otherwise `graven start` fetches what is missing from the other nodes, or says why it cannot; a single node is created again from a backup with `graven restore`")
             }
             Flaw::Misplaced { why: Misplaced::Foreign, file } => format!("move {file} away"),
+            Flaw::Misplaced { why: Misplaced::Contradicted { .. }, .. } | Flaw::Log(OpenError::Mixed { .. }) => {
+                mixed_copies_advice()
+            }
             Flaw::Misplaced { .. } | Flaw::LostSegment(_) => {
                 let replace = "if the other nodes have a leader, replace this node with `graven member replace`";
-                format!("restore the missing files; {OVER_NEWER_FILES}; {replace}")
+                format!("{UNFINISHED_COPY}; otherwise restore the missing files; {OVER_NEWER_FILES}; {replace}")
             }
             Flaw::Marker => "`graven start` prints the commands that put a new node in its place".to_owned(),
             Flaw::Snapshot { file, .. } if body::id_of(file).is_some() => {
@@ -228,7 +233,13 @@ pub(super) fn is_journal(disk: &impl Disk) -> bool {
 /// # Errors
 /// [`CheckError`]. If damage was found before the error, the damage is returned instead.
 pub(crate) fn check<D: Disk>(dir: &Path, open: impl Fn() -> D) -> Result<Checked, CheckError> {
-    let leftovers = find_leftovers(&RealDisk::open(dir))?;
+    let leftovers = match find_leftovers(&RealDisk::open(dir)) {
+        Err(mixed @ OpenError::Mixed { .. }) => {
+            let flaws = vec![Flaw::Log(mixed)];
+            return Ok(Checked { log: None, leftovers: Leftovers::default(), snapshots: 0, flaws });
+        }
+        found => found?,
+    };
     let open = || leftovers.hide(open());
 
     let disk = open();
@@ -255,7 +266,7 @@ pub(crate) fn check<D: Disk>(dir: &Path, open: impl Fn() -> D) -> Result<Checked
     drop(disk);
 
     let whole_log = checked.log.as_ref().filter(|_| cause.is_none());
-    let lost = whole_log.and_then(|log| find_lost_segment(dir, &log.identity, log.tail.index));
+    let lost = whole_log.and_then(|log| find_lost_segment(&RealDisk::open(dir), &log.identity, log.tail.index));
     checked.flaws.extend(lost.map(Flaw::LostSegment));
 
     if let Some(cause) = cause {
@@ -304,20 +315,21 @@ fn lost_beginning(log: &Inspection, due: u64) -> Option<OpenError> {
     (due < log.base.index).then_some(OpenError::MissingSegment { segment, first_index: due + 1 })
 }
 
-/// Returns why the checkpoint `found` does not belong to `log`, or `None` if it fits. Hash chains
-/// are compared only if the checkpoint ends just before the log's first entry, or at the log's last
-/// entry.
-fn misplaced(log: &Inspection, found: &Checkpoint) -> Option<Misplaced> {
-    let index = found.base.index;
+/// Finds a checkpoint that does not belong to `log`, and the reason. `newest` is the one that a
+/// start would use.
+fn misplaced<D: Disk>(disk: &D, log: &Inspection, newest: &Checkpoint) -> Result<Option<(u64, Misplaced)>, OpenError> {
+    let index = newest.base.index;
     let last = log.tail.index;
-    let is_other = |end: &LogBase| end.index == index && end.chain != found.base.chain;
-    if found.cluster != log.identity.cluster {
-        Some(Misplaced::Foreign)
-    } else if index > last {
-        Some(Misplaced::Beyond { index, last })
-    } else {
-        (is_other(&log.base) || is_other(&log.tail)).then_some(Misplaced::Contradicted { index })
+    if newest.cluster != log.identity.cluster {
+        return Ok(Some((index, Misplaced::Foreign)));
     }
+    if index > last {
+        return Ok(Some((index, Misplaced::Beyond { index, last })));
+    }
+
+    let chains = chains_at_checkpoints(disk)?;
+    let other = checkpoint_of_other_history(disk, &log.base, |index| chains.get(&index).copied());
+    Ok(other.map(|index| (index, Misplaced::Contradicted { index })))
 }
 
 impl Checked {
@@ -371,9 +383,9 @@ impl Checked {
 
         if is_whole
             && let Some((log, newest)) = self.log.as_ref().zip(newest)
-            && let Some(why) = misplaced(log, &newest)
+            && let Some((index, why)) = misplaced(disk, log, &newest)?
         {
-            self.flaws.push(Flaw::Misplaced { file: graven_snapshot::name_of(newest.base.index), why });
+            self.flaws.push(Flaw::Misplaced { file: graven_snapshot::name_of(index), why });
         }
         Ok(())
     }

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use graven_node::internals::{find_leftovers, forget_newest_segment};
+use graven_node::init::cold_copy::mixed_copies_advice;
+use graven_node::internals::{check_may_cut, find_leftovers, forget_newest_segment};
 use graven_replica::disk::restore::{CUT_CHECKPOINTS, committed_by_checkpoints};
 use graven_wal::inspect::{self, EntryInfo, Inspection, SegmentInfo, SegmentState};
 use graven_wal::leftovers::Leftovers;
@@ -141,7 +142,7 @@ fn note_leftovers(leftovers: Leftovers, global: &Global) {
     if let Some(first) = leftovers.first_kept() {
         let what = format!("the segments before {first} were released, and a copy of the directory has kept them");
         let start = if leftovers.is_rest_damaged() { "a start after the log's repair" } else { "the next start" };
-        note(global, format_args!("{what}; they are ignored here, and {start} deletes them"));
+        note(global, format_args!("{what}; they are ignored here, and {start} moves them aside"));
     }
 }
 
@@ -240,6 +241,7 @@ fn hole_json(hole: &Hole) -> Value {
 fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
     let plan = find_leftovers(&RealDisk::open(dir)).and_then(|leftovers| {
         note_leftovers(leftovers, global);
+        check_may_cut(&leftovers.hide(RealDisk::open(dir)))?;
         if accept_data_loss {
             salvage(&leftovers.hide(RealDisk::open(dir)), Consent::AcceptDataLoss)
         } else {
@@ -459,6 +461,9 @@ fn failure(error: &OpenError, dir: &Path) -> Failure {
     match error {
         OpenError::Locked { pid } => in_use(dir, *pid, "stop that node first"),
         OpenError::Damaged(damage) => damaged(damage, 1, dir),
+        OpenError::Mixed { .. } => {
+            Failure::new(ErrorCode::Damaged, format!("{shown}: {error}; next: {}", mixed_copies_advice()))
+        }
         _ if error.is_damage() => {
             Failure::new(ErrorCode::Damaged, format!("{shown}: {error}; next: {}", next_step(dir)))
         }
