@@ -4,6 +4,9 @@
 //! Each restore or recovery begins a new *history*: the log may have lost its end, so offsets that
 //! readers have seen can be reused for other records. A history is identified by the timestamp of
 //! the membership entry that begins it. A log that was never restored has the history 0.
+//!
+//! A restore from a backup begins two histories, [`RESTORE_MARK_MS`] apart. That tells it from a
+//! recovery and a cold copy, in the entries and checkpoints that all releases read.
 
 mod cold_copy;
 
@@ -22,6 +25,9 @@ pub use self::cold_copy::ColdCopy;
 /// forgotten, except for the very first.
 pub(crate) const HISTORIES_MAX: usize = 64;
 
+/// The time between the two histories that a restore from a backup begins.
+pub const RESTORE_MARK_MS: u64 = 1;
+
 /// The timestamps of this log's restores and recoveries, oldest first. Each timestamp is the id of
 /// a *history*: the part of the log from one restore or recovery to the next.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,6 +39,12 @@ impl Histories {
     #[must_use]
     pub fn current(&self) -> u64 {
         self.0.last().copied().unwrap_or(0)
+    }
+
+    /// The timestamp of the last restore from a backup; `None` if there was none.
+    #[must_use]
+    pub fn last_restore_ms(&self) -> Option<u64> {
+        self.0.windows(2).rfind(|pair| pair[1] - pair[0] == RESTORE_MARK_MS).map(|pair| pair[1])
     }
 
     /// The time before which this log has the same records as a log whose last restore or recovery

@@ -164,7 +164,7 @@ class History:
     def trim_log(self, before: int) -> None:
         gone = [record for record in self.records if record.log_offset < before]
         # Only a stream with a retention of its own is counted again, and after compaction that may change nothing.
-        self.trim(None if self.in_log else TABLE, gone, "trim", f"--before={before}")
+        self.trim(None if self.in_log else TABLE, gone, "trim", "--force", f"--before={before}")
         self.in_log = {offset for offset in self.in_log if offset >= before}
         self.log_first = before
 

@@ -1,7 +1,7 @@
 //! When a node takes old segments for leftovers of a copy, on a simulated disk.
 //! `tests/operations/copies.py` copies real nodes.
 
-use graven_frame::Chain;
+use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
 use graven_node::internals::{check_may_cut, find_leftovers, open_without_leftovers};
 use graven_snapshot::Checkpoint;
 use graven_wal::salvage::{Consent, salvage};
@@ -25,6 +25,11 @@ struct Copied {
 impl Copied {
     /// The log grows by `between` entries of 10 kB after the first pass, and is released.
     fn after(between: u64) -> Copied {
+        Copied::over(between, |_| {})
+    }
+
+    /// Like [`Copied::after`], but the target of the copy runs `go_on` between the passes.
+    fn over(between: u64, go_on: impl FnOnce(&SimDisk)) -> Copied {
         let source = SimDisk::new(between);
         Wal::create(source.clone(), Identity { cluster: CLUSTER, node: 1, incarnation: 1 }, options(), &[])
             .expect("new");
@@ -32,6 +37,7 @@ impl Copied {
         wal.set_hard_state(VOTE).expect("written");
         append(&mut wal, 10);
         let disk = source.copy();
+        go_on(&disk);
 
         let released = append(&mut wal, between);
         let last_index = append(&mut wal, 14).index;
@@ -126,6 +132,22 @@ fn segments_stay_if_another_history_has_released_their_entries() {
     let other = LogBase { chain: Chain(1), ..copied.released };
     graven_snapshot::note_released(&copied.disk, other.index, Some(other)).expect("noted");
     copied.assert_refused();
+}
+
+#[test]
+fn segments_stay_if_they_are_later_than_the_rest() {
+    for (term, timestamp_ms) in [(2, 0), (1, 1)] {
+        let copied = Copied::over(40, |disk| {
+            let (mut wal, _) = Wal::open(disk.clone(), options()).expect("opens");
+            let LogBase { index, chain, next_offset: base_offset, .. } = wal.tail();
+            let spec = HeaderSpec { kind: Kind::Noop, term, index: index + 1, base_offset, count: 0, timestamp_ms };
+            let body = Body::from_chunks(Vec::new());
+            let crc = body.crc();
+            wal.append(&[Frame::seal(spec, chain, body, crc)]).expect("appended");
+            wal.close().expect("closed");
+        });
+        copied.assert_refused();
+    }
 }
 
 #[test]

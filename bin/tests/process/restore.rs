@@ -1,10 +1,10 @@
-//! Security-relevant changes, and a restore to a time before them.
+//! What a restore does about security-relevant changes and about retention.
 
 use serde_json::{Value, json};
 
 use crate::backup::restore_command;
 use crate::bare_cluster::Bare;
-use crate::common::{Dev, finish};
+use crate::common::{Dev, finish, wait_for};
 
 #[test]
 fn a_revoked_token_stays_revoked_in_a_cluster_of_the_time_before() {
@@ -78,4 +78,35 @@ fn a_directory_with_only_lost_and_found_is_empty() {
     let node = new_disk("n2");
     bare.run(&["init", "--join", "n2=127.0.0.1:9", "--dir", &bare.dir.display().to_string()], b"").expect(0);
     bare.run(&["wal", "verify", &format!("{node}/data")], b"").expect(0);
+}
+
+#[test]
+fn a_restore_pauses_retention_by_age_and_doctor_names_what_will_go() {
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "orders", "--keep", "1h"]).expect(0);
+    dev.run_with(&["append"], b"plain\n").expect(0);
+    dev.run_with(&["append", "--stream", "orders"], b"order\n").expect(0);
+    let temp = tempfile::tempdir().expect("a temporary directory");
+    let backup = temp.path().join("backup");
+    dev.run(&["backup", backup.to_str().expect("UTF-8")]).expect(0);
+
+    let mut command = restore_command(&backup, &temp.path().join("restored"), 1);
+    let told = finish(command.args(["--set", "retention.age=1s", "--set", "retention.share=1"]), b"").expect(0).stdout;
+    assert!(serde_json::from_slice::<Value>(&told).expect("JSON")["deletions_paused_until"].is_string());
+    let mut bare = Bare::over(temp.path().join("restored"), 1, tempfile::tempdir().expect("a directory"));
+    bare.start_all();
+    let read = |stream: &str| bare.run(&["read", "--stream", stream], b"").expect(0).text();
+
+    // Retention has run once a new stream has lost a record that is younger than the restored ones.
+    bare.run(&["stream", "create", "new", "--keep", "2s"], b"").expect(0);
+    bare.run(&["append", "--stream", "new"], b"new\n").expect(0);
+    wait_for("the trim of the new stream", || read("new").is_empty().then_some(()));
+    assert!(bare.run(&["read"], b"").expect(0).text().starts_with("plain\norder\n"));
+
+    let findings = bare.run(&["doctor"], b"").text();
+    let named = r#"the log's records before offset 1, and old records, or all, of the streams "orders""#;
+    assert!(findings.contains(named), "{findings}");
+
+    bare.run(&["stream", "set", "orders", "--keep", "1s"], b"").expect(0);
+    wait_for("the trim of the restored stream", || read("orders").is_empty().then_some(()));
 }

@@ -24,6 +24,35 @@ fn numbers(from: u64, to: u64) -> String {
 }
 
 #[test]
+fn a_trim_of_the_log_takes_what_streams_keep_only_by_force() {
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "ledger", "--keep", "forever", "--partitions", "2"]).expect(0);
+    dev.run(&["stream", "create", "jobs", "--keep", "until-read"]).expect(0);
+    dev.run(&["cursor", "set", "worker", "0", "--stream", "jobs"]).expect(0);
+    for (stream, count) in [("clicks", 10), ("jobs", 5), ("ledger/1", 5)] {
+        dev.run_with(&["append", "--stream", stream], numbers(0, count).as_bytes()).expect(0);
+    }
+    let trim = |before: &str| dev.run(&["--json", "trim", "--before", before]);
+
+    trim("10").expect(0);
+    let refusal = trim("20").expect(4).error();
+    let message = refusal["message"].as_str().expect("a message");
+    assert!(message.contains(r#""jobs", "ledger""#) && message.contains("--force"), "{message}");
+    assert_eq!(refusal["kept_offset"], 10);
+
+    // Records that a stream's own rule has given up do not count, also within an append.
+    dev.run(&["cursor", "set", "worker", "5", "--stream", "jobs"]).expect(0);
+    dev.run(&["stream", "trim", "ledger/1", "--before", "2"]).expect(0);
+    assert_eq!(trim("18").expect(4).error()["kept_offset"], 17);
+    trim("17").expect(0);
+    assert_eq!(dev.run(&["read", "--stream", "ledger/1"]).expect(0).text(), numbers(2, 5));
+
+    dev.run(&["trim", "--force", "--before", "20"]).expect(0);
+    assert_eq!(dev.run(&["read", "--stream", "ledger/1"]).expect(0).text(), "");
+    assert_eq!(json_of(&dev, &["trim", "--before", "20"])["first_offset"], 20);
+}
+
+#[test]
 fn a_trim_is_exact_and_survives_a_restart() {
     let mut dev = Dev::start(3, &[]);
     dev.run_with(&["append"], b"plain\n").expect(0);

@@ -287,8 +287,9 @@ impl Client {
     /// # Errors
     /// `out_of_range` for an offset beyond the end of the log, with the detail `next_offset`.
     /// `conflict` if a named snapshot still needs the records, with the detail `snapshot_offset`.
-    /// In both cases nothing was deleted. `unavailable` or `timeout` when there is no leader;
-    /// `forbidden`.
+    /// `conflict` if streams keep some of them by their own retention, with the detail
+    /// `kept_offset`: see [`Client::trim_forced`]. In these cases nothing was deleted.
+    /// `unavailable` or `timeout` when there is no leader; `forbidden`.
     ///
     /// # Cancel safety
     /// Dropping the future withdraws an unsent request. A sent one may still take effect.
@@ -297,6 +298,18 @@ impl Client {
             Response::Trimmed { first_offset } => Ok(first_offset),
             other => Err(unexpected(&other).into()),
         }
+    }
+
+    /// Like [`Client::trim`], but also deletes the records that streams keep by their own
+    /// retention.
+    ///
+    /// # Errors
+    /// As [`Client::trim`], except for the retention of streams.
+    ///
+    /// # Cancel safety
+    /// Dropping the future withdraws an unsent request. A sent one may still take effect.
+    pub async fn trim_forced(&self, before: u64) -> Result<u64, RequestError> {
+        self.run(&graven_protocol::stream_retention::ForceTrim { before }).await
     }
 
     /// Asks the leader for the members of the cluster.

@@ -75,8 +75,8 @@ pub fn find_leftovers<D: Disk>(disk: &D) -> Result<Leftovers, OpenError> {
     }
 }
 
-/// Fails if a repair, which keeps the log up to its first damage, could prefer leftovers to the live
-/// log. `disk` must hide the proven leftovers.
+/// Fails if a repair, which keeps the log up to its first damage, could prefer leftovers to the
+/// live log. `disk` must hide the proven leftovers.
 ///
 /// # Errors
 /// [`OpenError::Mixed`], or a file cannot be read.

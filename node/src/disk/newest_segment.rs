@@ -52,7 +52,8 @@ impl NewestSegment {
     }
 }
 
-/// Describes the loss if the log on `disk`, which ends at `last_index`, has lost its newest segment.
+/// Describes the loss if the log on `disk`, which ends at `last_index`, has lost its newest
+/// segment.
 #[must_use]
 pub fn find_lost_segment<D: Disk>(disk: &D, identity: &Identity, last_index: u64) -> Option<String> {
     let mut bytes = [0; LINE_BYTES_MAX];

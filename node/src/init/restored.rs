@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use graven_frame::{Frame, Kind};
 use graven_replica::features::replay::ReplayedState;
+use graven_replica::histories::RESTORE_MARK_MS;
 use graven_replica::membership::Members;
 use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::{AppendError, Disk, HardState, Options, Wal};
@@ -54,16 +55,21 @@ impl End {
         let excluded = replayed.excluded_until(now_ms, members.feature_level);
         let outage = replayed.outage_until(now_ms, members.feature_level);
 
-        let bodies = std::iter::once((Kind::Membership, members.encode_voiding_sessions()?))
+        let beginning = members.encode_voiding_sessions()?;
+        let bodies = std::iter::once((Kind::Membership, beginning.clone()))
             .chain(replayed.archive_entry().map(|entry| (Kind::RESERVE_COMMAND, entry.to_vec())))
             .chain(excluded.into_iter().chain(outage).map(|body| (Kind::COMMAND, body)))
             .chain(replayed.group_dismissals(now_ms).into_iter().map(|body| (Kind::COMMAND, body)))
             .chain(snapshot_commands.into_iter().map(|body| (Kind::Snapshot, body)))
             .chain(prohibitions.into_iter().map(|prohibition| (Kind::Session, prohibition)));
 
+        // The second history marks the restore, which pauses deletions by age.
+        let first_ms = now_ms.max(replayed.at().timestamp_ms);
+        let mark = (Kind::Membership, beginning, first_ms + RESTORE_MARK_MS);
+
         let mut entries = Vec::new();
-        for (kind, body) in bodies {
-            let frame = next_entry(replayed.at(), term, kind, body, now_ms);
+        for (kind, body, time_ms) in bodies.map(|(kind, body)| (kind, body, first_ms)).chain([mark]) {
+            let frame = next_entry(replayed.at(), term, kind, body, time_ms);
             // Cannot fail: `frame` was built to follow the last replayed entry.
             replayed.push(&frame).map_err(|cause| BackupError::Source(cause.to_string()))?;
             entries.push(frame);

@@ -17,7 +17,7 @@ use super::access::{audit, rights, tokens};
 use super::cluster::members;
 use super::operations::execute::Execute as _;
 use super::status::{self, fields};
-use super::storage::snapshots;
+use super::storage::{snapshots, trims};
 use super::{cursors, locks, streams};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::requests::ask::{ask, response, submit};
@@ -68,7 +68,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
             let audited = audit::change_of(&request).filter(|_| !members::adds_a_voter_again(&context.log, &request));
             let node = Arc::clone(context);
             let by = caller.clone();
-            let work = Box::pin(async move { change(&node.log, &by, request).await });
+            let work = Box::pin(async move { change(&node, &by, request).await });
             response(match audited {
                 Some(audited) => audit::audited(context, caller, audited, work).await?,
                 None => work.await?,
@@ -78,7 +78,8 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
 }
 
 /// Executes a request that only the leader can answer, and waits for its commit.
-async fn change(log: &ReplicatedLog, caller: &Caller, request: Request) -> Result<Answer, Refused> {
+async fn change(context: &NodeContext, caller: &Caller, request: Request) -> Result<Answer, Refused> {
+    let log = &*context.log;
     let owner = caller.name.to_string();
     match request {
         Request::OpenSession => open_session(log, caller).await,
@@ -93,7 +94,7 @@ async fn change(log: &ReplicatedLog, caller: &Caller, request: Request) -> Resul
             .await
             .inspect(|_| info!("{owner:?} asked to finish the upgrade: done")),
 
-        Request::Trim { before } => ask(log, move |replica, now, id| replica.trim(now, id, LogOffset(before))).await,
+        Request::Trim { before } => trims::trim(context, LogOffset(before)).await,
         Request::Fence => ask(log, |replica, now, id| replica.fence(now, id)).await,
         Request::SetFence { fence } => ask(log, move |replica, now, id| replica.set_fence(now, id, fence)).await,
         Request::AddToken(token, digest) => tokens::add(log, token, digest, None).await,

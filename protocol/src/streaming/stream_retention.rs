@@ -121,6 +121,46 @@ impl Operation for TrimStream {
     type Reply = u64;
 }
 
+/// Trims the log, including the records that streams keep by their own retention. The reply is the
+/// log's first offset.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForceTrim {
+    /// The first offset to keep.
+    pub before: u64,
+}
+
+impl Operation for ForceTrim {
+    const NAME: &'static str = "log.force_trim";
+    const ROLE: Role = Role::Admin;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = u64;
+}
+
+/// Asks the leader what it will delete when the pause after a restore ends. The reply is `None`
+/// without a pause.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribePause;
+
+impl Operation for DescribePause {
+    const NAME: &'static str = "log.pause";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Option<PausedDeletions>;
+}
+
+/// The deletions by age and expiry that wait for the end of the pause after a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PausedDeletions {
+    /// The end of the pause, in milliseconds since the epoch.
+    pub until_ms: u64,
+    /// The offset before which the log's retention will delete records; `None` if it deletes none.
+    pub log_before: Option<u64>,
+    /// The names of some of the streams and topics that will lose records by their own rules.
+    pub streams: Vec<String>,
+    /// The number of all such streams and topics.
+    pub stream_count: u64,
+}
+
 /// Looks up the stream with this name. Linearizable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeStream(pub String);

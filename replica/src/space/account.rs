@@ -157,6 +157,8 @@ pub(crate) struct Account {
     /// Whether this node has been short of disk space for so long that it stops keeping old data
     /// for lagging followers, backups or uploads.
     pub(crate) is_starved: bool,
+    /// Whether the cluster has had hardly any room for new data while this process led it.
+    pub(crate) was_short: bool,
     pub(super) led_since: Option<Tick>,
     /// Since when this leader has lacked room that another leader would have.
     pub(super) handing_over_since: Option<Tick>,

@@ -66,7 +66,7 @@ impl ReserveBudget {
 
         if used > limit || (Capacity { limit, of: "commands" }).check(&by.name, used, own).is_err() {
             let message = format!(
-                "there is no disk space for more changes by {}; enlarge the disks, or delete records with `graven trim`",
+                "there is no disk space for more changes by {}; enlarge the disks, or delete records with `graven trim`, with --force also those that streams keep",
                 by.name
             );
             return Err(Failure::refused(ErrorCode::DiskFull, message).with("limit", limit as u64));

@@ -117,6 +117,9 @@ impl Replica {
         account.majority_obligations =
             account.obligations.with_less_room(capacity, account.disk.segment, own_limit - limits.majority);
 
+        let room = limits.majority.max(limits.expected) - account.spent();
+        account.was_short |= leads && room < account.majority_obligations.margin.max(account.wanted());
+
         let should_hand_over = leads && is_tight && limits.elsewhere - account.spent() >= account.wanted();
         account.handing_over_since = should_hand_over.then(|| account.handing_over_since.unwrap_or(now));
         if should_hand_over {

@@ -1,11 +1,11 @@
 """Appends to streams and to the plain log, and trims of the log."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from checks import seen_in
-from model import ADMIN, COMPACTED, Caller, Record, Stream, headers_of
+from model import ADMIN, COMPACTED, Caller, Record, Retention, Stream, headers_of
 from ports import Port, Reply, wire
-from rules import Rule, equal
+from rules import Rule, equal, require
 from world import Expect, World, request
 
 UNKNOWN_PRODUCER_ID = "kafka-59"
@@ -142,7 +142,10 @@ def append_to_log(world: World) -> None:
 
 
 def trim_log(world: World, caller: Caller, before: int, serial: int) -> None:
-    """Trims the log up to an offset, where the records from `serial` on begin."""
+    """Trims the log up to an offset, where the records from `serial` on begin.
+
+    It takes `--force` if a stream keeps an earlier record by its own retention.
+    """
 
     def happened() -> bool:
         return before == 0 or not world.get(f"/v1/log?from={before - 1}&count=1&preview=1", ["trimmed"]).is_done
@@ -150,7 +153,20 @@ def trim_log(world: World, caller: Caller, before: int, serial: int) -> None:
     # Scheduled records may wait before that offset.
     has_scheduled = any(topic.scheduled for topic in world.model.topics.values())
     expect = Expect(caller is ADMIN, may_refuse=["conflict"] if has_scheduled else [], is_remedy=True)
-    if world.write(lambda: world.cli(caller, "trim", f"--before={before}"), happened, expect):
+
+    def trim(expect: Expect, *options: str) -> bool:
+        return bool(world.write(lambda: world.cli(caller, "trim", *options, f"--before={before}"), happened, expect))
+
+    own = [stream for stream in world.model.streams() if stream.topic.retention != Retention()]
+    may_be_kept = any(stream.first < stream.count_before(serial) for stream in own)
+    is_trimmed = trim(replace(expect, may_refuse=["conflict"]) if may_be_kept else expect)
+    if is_trimmed:
+        # Compaction may have removed the earlier records of a stream.
+        kept = [stream for stream in own if stream.removable < stream.count_before(serial)]
+        names = [stream.name for stream in kept if not stream.name.startswith(COMPACTED)]
+        require(not names, Rule.REFUSED, f"a trim without --force has deleted records that {names} keep")
+
+    if is_trimmed or (may_be_kept and trim(expect, "--force")):
         world.model.trim_log(serial)
 
 

@@ -189,7 +189,7 @@ fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, tokens: To
     }
     if let Some(offset) = lacks {
         text.push_str(&format!(
-            "  archived records before offset {offset}: this node lacks some; prefer another survivor, copy missing `archive-*` files here from a backup first,\n  or give those records up afterwards with `graven trim --before {offset}`\n"
+            "  archived records before offset {offset}: this node lacks some; prefer another survivor, copy missing `archive-*` files here from a backup first,\n  or give those records up afterwards with `graven trim --force --before {offset}`, which also deletes those that streams keep\n"
         ));
     }
 

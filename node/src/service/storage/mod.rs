@@ -7,3 +7,4 @@ pub(crate) mod backup_objects;
 pub(crate) mod bucket;
 pub(crate) mod snapshots;
 pub(crate) mod space;
+pub(crate) mod trims;

@@ -20,6 +20,7 @@ use super::timing::Timing;
 use crate::background::Deferred;
 use crate::context::{Context, ControlEntry};
 use crate::features::list::Tables;
+use crate::features::retention::pause::Pause;
 use crate::features::snapshots::files::needed_by_snapshot;
 use crate::features::streams::removals::Removals;
 use crate::features::streams::table::{Stream, StreamCommand, encode_commands};
@@ -74,6 +75,7 @@ pub(crate) struct PlanInput {
     pub(crate) pressure: Pressure,
     /// For each compacted stream that has cursors, the offset of its slowest cursor.
     pub(crate) slowest: IdMap<StreamOffset>,
+    pub(crate) pause: Option<Pause>,
 }
 
 /// The report that the [`Archiver`](crate::workers::archive::archiver::Archiver) sends to its
@@ -142,6 +144,7 @@ impl ArchiveTask {
             expired_before,
             pressure,
             slowest: IdMap::default(),
+            pause: Pause::at(ctx, tables, readable.timestamp_ms),
         });
 
         ArchiveTask {

@@ -9,6 +9,7 @@ use crate::context::ControlEntry;
 use crate::effect::Now;
 use crate::features::idle_time::parts::{Outage, OutagePart, Position, START, UNFINISHED_MAX};
 use crate::features::list::Tables;
+use crate::features::retention::pause::Pause;
 use crate::features::streams::table::encode_excluded;
 use crate::features::work::table::encode_outage;
 use crate::replica::Replica;
@@ -74,7 +75,10 @@ impl Replica {
         let others =
             [stream_cursors.latest().groups().next_end(), streams.next_replay_end(last_ms), ids.latest().next_end()];
         let others = others.into_iter().flatten().filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
-        others.chain(streams.next_end()).min()
+
+        // A stream whose expiry is overdue and suspended would cause an entry every second.
+        let is_paused = Pause::at(&self.ctx, &self.tables, last_ms).is_some();
+        others.chain(if is_paused { streams.next_end_after(last_ms) } else { streams.next_end() }).min()
     }
 
     /// Proposes a log entry that postpones expiry times by the length of the last outage. It

@@ -29,6 +29,7 @@ use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Index, Tick};
 use graven_wal::{FreeSpace, Waypoint};
 
+use super::pause::Pause;
 use super::stop::{RetentionStop, reach};
 use super::survey::{Excess, SizeSurvey};
 use crate::background::Deferred;
@@ -293,7 +294,7 @@ impl RetentionMarks {
         }
 
         let may_age = self.paused_until.is_none_or(|until| until <= now.tick);
-        let time_ms = trim_time(ctx, reports, now);
+        let time_ms = trim_time(ctx, reports, now).filter(|time_ms| Pause::at(ctx, tables, *time_ms).is_none());
         let archive = tables.archive.visible().list();
         let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.capped_age_trim(archive, first, time_ms));
         let by_age = aged.map_or(first, |trim| trim.before.max(first));
@@ -394,6 +395,15 @@ impl Replica {
         };
         let streams = tables.streams.share();
         Some(Box::new(move || SizeSurvey { streams: streams.under_log_retention().cloned().collect(), ..survey }))
+    }
+
+    /// The offset before which the log's `age` deletes records at `time_ms`; `None` if it deletes
+    /// none.
+    pub(super) fn aged_before(&self, time_ms: u64) -> Option<LogOffset> {
+        let marks = self.features.retention.as_ref().filter(|marks| marks.decides(&self.ctx))?;
+        let aged = marks.trim_offset_by_age(self.tables.archive.visible().list(), time_ms)?;
+        let first = self.tables.trims.visible().first_offset.max(self.tables.expiry.visible().before);
+        Some(reach(&self.tables, aged).before).filter(|before| *before > first)
     }
 
     /// What keeps the log's retention from deleting overdue records; `None` unless this node leads.

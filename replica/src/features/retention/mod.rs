@@ -4,8 +4,10 @@
 //! part.
 
 pub(crate) mod expiry;
+pub mod kept;
 mod lost;
 pub mod marks;
+pub mod pause;
 mod requests;
 pub mod stop;
 pub mod survey;

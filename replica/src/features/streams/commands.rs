@@ -21,6 +21,7 @@ use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::list::Tables;
+use crate::features::retention::pause::Pause;
 use crate::features::scheduled::leader::CreateHidden;
 use crate::features::staged::keeps_open;
 use crate::features::streams::new_streams::NewStreams;
@@ -64,6 +65,8 @@ pub struct StreamQueue {
     /// The highest stream id that was assigned before the log entry now being built. Streams with
     /// higher ids are created by that entry.
     last_id: u64,
+    /// The second in which expired streams were last looked for during a [`Pause`].
+    searched_second: u64,
 }
 
 impl Command for StreamCommand {
@@ -162,6 +165,19 @@ impl StreamQueue {
     /// Queues a command that is known to be valid.
     pub(crate) fn push(&mut self, request: RequestId, by: Submitter, command: StreamCommand) -> Result<(), Rejection> {
         self.waiting.push(request, (by, command), "streams")
+    }
+
+    /// Ids of some streams that have expired by `time_ms`.
+    fn ended(&mut self, ctx: &Context, tables: &Tables, time_ms: u64) -> Vec<u64> {
+        let Some(pause) = Pause::at(ctx, tables, time_ms) else { return tables.streams.ended(time_ms) };
+
+        // The search passes all streams whose expiry is suspended, which is too slow for each
+        // entry.
+        let second = time_ms / 1000;
+        if std::mem::replace(&mut self.searched_second, second) == second {
+            return Vec::new();
+        }
+        tables.streams.ended_despite(&pause, time_ms)
     }
 
     /// Adds the requests about single streams to `commands`.
@@ -331,7 +347,7 @@ impl Queue for StreamQueue {
         let ctx = &mut *leader.ctx;
         let streams = &tables.streams;
         let may_end = ctx.no_room().is_none() && ctx.knows_its_term() && counts_idle_time;
-        let ended = if may_end { streams.ended(time_ms) } else { Vec::new() };
+        let ended = if may_end { self.ended(ctx, tables, time_ms) } else { Vec::new() };
 
         let mut draft = Draft { uses_reserve: ctx.no_room().is_some(), ..Draft::default() };
         if !draft.uses_reserve {

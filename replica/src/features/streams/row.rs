@@ -318,7 +318,7 @@ impl Stream {
     }
 
     /// The time at which the next records kept by [`Keep::AfterRead`] may be trimmed.
-    pub(super) fn replay_end_ms(&self) -> Option<u64> {
+    pub(crate) fn replay_end_ms(&self) -> Option<u64> {
         self.front.as_ref()?.replay_end_ms()
     }
 

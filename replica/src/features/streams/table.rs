@@ -45,6 +45,7 @@ use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::effect::Rejection;
 pub use crate::effect::values::StreamRefusal;
 use crate::features::idle_time::parts::OutagePart;
+use crate::features::retention::pause::{Pause, Rule, SetRules};
 use crate::features::work::table::outage_ms;
 use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
@@ -234,6 +235,7 @@ pub struct Streams {
     /// lost streams are not reused.
     lifted: VecDeque<(Index, u64)>,
     pub(crate) summary: Summary,
+    pub(crate) set_rules: SetRules,
     /// Index of the last log entry applied to `latest`.
     noted: Index,
     /// Ids of the streams that changed for readers since the last [`Streams::take_changed`]; `None`
@@ -279,6 +281,7 @@ impl Default for Streams {
             pending: VecDeque::new(),
             lifted: VecDeque::new(),
             summary: Summary::default(),
+            set_rules: SetRules::default(),
             noted: Index::ZERO,
             changed: Some(HashSet::new()),
             dropped: Dropped::default(),
@@ -381,19 +384,23 @@ impl Streams {
     /// Up to `max_streams` streams to [check for trimming](super::trim), those with the oldest
     /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
     /// `slowest` takes a stream id, and returns the offset of that stream's slowest consumer.
+    ///
+    /// `time_of` gives the time by which a stream's records age: `time_ms`, or 0 in a pause.
     pub(crate) fn due(
         &self,
         time_ms: u64,
+        time_of: impl Fn(u64) -> u64,
         log_first: LogOffset,
         slowest: impl Fn(u64) -> StreamOffset,
         max_streams: usize,
     ) -> Vec<Arc<Stream>> {
         let Summary { due, pins, until_read, .. } = &self.summary;
         let read = until_read.iter().filter(|(first, id)| {
-            let reading = self.latest(*id).map(|row| row.reading(slowest(*id), time_ms)).unwrap_or_default();
+            let reading = self.latest(*id).map(|row| row.reading(slowest(*id), time_of(*id))).unwrap_or_default();
             reading.trim_bound > *first || reading.needs_sample
         });
-        let old = due.iter().take_while(|(due_ms, _)| *due_ms <= time_ms);
+        let old =
+            due.iter().take_while(|(due_ms, _)| *due_ms <= time_ms).filter(|(due_ms, id)| *due_ms <= time_of(*id));
         let overtaken = pins.iter().take_while(|(place, _)| *place < LogPosition::of(log_first));
         let ids = old.map(|(_, id)| id).chain(overtaken.map(|(_, id)| id)).chain(read.map(|(_, id)| id));
 
@@ -438,6 +445,18 @@ impl Streams {
     /// Ids of the streams that have expired by `now_ms`, at most [`ENDED_AT_ONCE`].
     pub(crate) fn ended(&self, now_ms: u64) -> Vec<u64> {
         self.ending_by(now_ms).take(ENDED_AT_ONCE).map(|stream| stream.info.id).collect()
+    }
+
+    /// Like [`Streams::ended`], but without the streams whose expiry is suspended. Takes time
+    /// linear in the number of those.
+    pub(crate) fn ended_despite(&self, pause: &Pause, now_ms: u64) -> Vec<u64> {
+        let ended = self.summary.ending.iter().take_while(|(end, _)| *end <= now_ms).map(|(_, id)| *id);
+        ended.filter(|id| !pause.suspends(*id, Rule::Expiry)).take(ENDED_AT_ONCE).collect()
+    }
+
+    /// The earliest expiry time of any stream that is later than `after_ms`.
+    pub(crate) fn next_end_after(&self, after_ms: u64) -> Option<u64> {
+        self.summary.ending.range_from(&(after_ms.saturating_add(1), 0)).next().map(|(end, _)| *end)
     }
 
     /// The streams that expire by `now_ms`, soonest first, including uncommitted changes.
@@ -539,7 +558,12 @@ impl Streams {
                 row.info.used_ms = now_ms;
             }),
             StreamCommand::Touch(id) => self.update(index, *id, |row| row.info.used_ms = now_ms),
-            StreamCommand::Set { id, changes } => self.update(index, *id, |row| row.change(changes, now_ms)),
+            StreamCommand::Set { id, changes } => {
+                self.update(index, *id, |row| row.change(changes, now_ms));
+                if self.latest(*id).is_some() {
+                    self.set_rules.note(index, *id, changes);
+                }
+            }
             StreamCommand::Trim { id, before } => self.update(index, *id, |row| row.trim(*before)),
             StreamCommand::Advance { id, mark } => self.update(index, *id, |row| row.advance(*mark)),
             StreamCommand::Read { id, offset } => self.update(index, *id, |row| row.note_read(*offset, now_ms)),
@@ -638,6 +662,7 @@ impl Streams {
     fn lift(&mut self, index: Index, to: u64) {
         self.latest.last_id = self.latest.last_id.max(to);
         self.lifted.push_back((index, to));
+        self.set_rules = SetRules::default();
     }
 }
 
@@ -689,9 +714,11 @@ impl LogTable for Streams {
 
     fn truncate(&mut self, index: Index, _: &mut Background) {
         self.undo_from(index);
+        self.set_rules.truncate(index);
     }
 
     fn pass(&mut self, index: Index) {
+        self.set_rules.pass(index);
         while self.lifted.front().is_some_and(|(at, _)| *at <= index)
             && let Some((_, to)) = self.lifted.pop_front()
         {
@@ -703,6 +730,9 @@ impl LogTable for Streams {
         {
             self.note_dropped(id, row.as_deref());
             self.live.note(id, row.as_ref());
+            if row.is_none() {
+                self.set_rules.forget(id);
+            }
             let is_hidden = row.as_ref().is_some_and(|row| row.is_hidden());
             self.visible.set(id, row);
             if let Some(changed) = self.changed.as_mut().filter(|_| !is_hidden) {

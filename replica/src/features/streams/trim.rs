@@ -11,6 +11,7 @@ use graven_protocol::stream_retention::StreamRetention;
 
 use super::front::Mark;
 use super::table::Stream;
+use crate::features::retention::pause::{Pause, Rule, is_suspended};
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 
 /// Maximum number of streams trimmed by one log entry. An entry with this many trims has about 200
@@ -32,8 +33,11 @@ pub struct DueStreams {
     /// [`Keep::AfterRead`](graven_protocol::stream_retention::Keep::AfterRead). This clock stops
     /// during an outage.
     pub(crate) replay_ms: u64,
+    pub(crate) pause: Option<Pause>,
     /// The log's first offset. A trim of the log has removed all earlier records.
     pub log_first: LogOffset,
+    /// The log offset up to which `streams` include all appends.
+    pub log_end: LogOffset,
     pub(crate) expired: Vec<u64>,
     /// The log offset before which the log's retention has expired the records; see
     /// [`Replica::expired_before`](crate::Replica::expired_before).
@@ -80,6 +84,11 @@ impl PlannedTrims {
 }
 
 impl DueStreams {
+    /// The time by which the records of the stream `id` age; `None` if none may go for its age.
+    pub(crate) fn time_for(&self, id: u64) -> Option<u64> {
+        self.time_ms.filter(|_| !is_suspended(self.pause.as_ref(), id, Rule::Age))
+    }
+
     /// On a full disk: the ids of the largest streams whose fixed expiry time has passed. The
     /// caller must drop them, because the leader does not expire streams on a full disk.
     #[must_use]

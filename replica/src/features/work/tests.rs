@@ -2,6 +2,7 @@
 
 mod new_streams;
 mod order;
+mod pause;
 mod topics;
 
 use std::time::Duration;

@@ -196,7 +196,7 @@ impl Reason<'_> {
             }
             Reason::Log => {
                 "enlarge the disks, or delete old records with [retention] or `graven trim`, which also delete those \
-                of streams"
+                of streams without a retention of their own; `graven trim --force` deletes those of all streams"
             }
         }
     }

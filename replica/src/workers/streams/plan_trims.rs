@@ -1,12 +1,14 @@
 //! Plans the [trims](crate::features::streams::trim) of streams, by reading their oldest records.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use graven_protocol::streams::StreamStart;
 
 use super::directory::Entries;
 use super::part::{Before, Start};
 use super::reader::{StreamCursor, StreamStep};
+use crate::features::retention::kept::FirstKept;
 use crate::features::streams::front::{Mark, Reading, age_ms};
 use crate::features::streams::table::Stream;
 use crate::features::streams::trim::{DueStreams, PlannedTrim, PlannedTrims, has_expired};
@@ -82,8 +84,25 @@ impl DueStreams {
         (PlannedTrims(trims), error)
     }
 
+    /// Finds the first record that each stream keeps by its own retention. Skips streams that
+    /// cannot be read.
+    #[must_use]
+    pub fn find_first_kept(&self, reader: &RecordReader) -> FirstKept {
+        let mut budget = PLAN_BYTES;
+        let find = |stream: &Arc<Stream>| {
+            let first = Start::at(self.first_kept(reader, stream, &mut budget).ok()?.offset.max(stream.first_offset()));
+            let entries = &mut Entries::new(reader, self.log_first);
+            let (_, found) = StreamCursor::open_at(entries, stream, first, LogOffset::ZERO).ok()?;
+            let offset = found.map_or(self.log_end, |found| found.log_offset);
+            Some((stream.info.id, (stream.retention(), offset)))
+        };
+        FirstKept(self.streams.iter().filter_map(find).collect())
+    }
+
     fn reading(&self, stream: &Stream) -> Reading {
-        stream.reading(self.read.get(&stream.info.id).copied().unwrap_or(StreamOffset::ZERO), self.replay_ms)
+        let id = stream.info.id;
+        let replay_ms = self.time_for(id).map_or(0, |_| self.replay_ms);
+        stream.reading(self.read.get(&id).copied().unwrap_or(StreamOffset::ZERO), replay_ms)
     }
 
     fn first_kept(&self, reader: &RecordReader, stream: &Stream, budget: &mut u64) -> Result<Mark, RecordReadError> {
@@ -135,7 +154,8 @@ impl DueStreams {
         }
 
         let retention = stream.retention();
-        let oldest_ms = self.time_ms.zip(age_ms(&retention)).map_or(0, |(time_ms, age)| time_ms.saturating_sub(age));
+        let time_ms = self.time_for(stream.info.id);
+        let oldest_ms = time_ms.zip(age_ms(&retention)).map_or(0, |(time_ms, age)| time_ms.saturating_sub(age));
         let mut trim_bound = stream.first_offset().max(self.reading(stream).trim_bound);
         if self.expired_before > self.log_first && has_expired(stream, self.expired_before) {
             let unexpired = &mut Entries::new(reader, self.expired_before);

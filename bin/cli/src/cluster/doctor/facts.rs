@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use graven_net::client::{ClusterStatus, MemberList, NodeHealth};
 use graven_protocol::space::SpaceUse;
-use graven_protocol::stream_retention::LogFront;
+use graven_protocol::stream_retention::{LogFront, PausedDeletions};
 use graven_protocol::{StorageHealth, SyncHealth, Usage};
 
 use crate::nodes::permissions::Denied;
@@ -33,6 +33,7 @@ pub(super) struct ClusterFacts {
     /// Describes the oldest record that is still needed. The leader cannot free the log's disk
     /// space beyond that record.
     pub(super) front: Option<LogFront>,
+    pub(super) paused: Option<PausedDeletions>,
     /// The number of topics whose `cleanup.policy=compact` has no effect, and the names of some of
     /// those topics.
     pub(super) uncompacted: (u64, Vec<String>),
@@ -74,6 +75,7 @@ impl ClusterFacts {
             nodes: [].into(),
             members: None,
             front: None,
+            paused: None,
             uncompacted: Default::default(),
             tables: Vec::new(),
             shortfalls: Ok(Vec::new()),

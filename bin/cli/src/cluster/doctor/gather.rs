@@ -18,7 +18,7 @@ use graven_protocol::SyncHealth;
 use graven_protocol::archive::ListUncompacted;
 use graven_protocol::inventory::{CanBeginBackup, ListShortfalls};
 use graven_protocol::space::DescribeSpace;
-use graven_protocol::stream_retention::DescribeFront;
+use graven_protocol::stream_retention::{DescribeFront, DescribePause};
 use graven_protocol::tables::DescribeTables;
 use graven_protocol::topic_info::DescribeGroups;
 use graven_wal::{OpenError, RealDisk};
@@ -83,6 +83,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     if facts.status.leader.is_some() {
         facts.members = client.members().await.ok();
         facts.front = client.run(&DescribeFront).await.ok().flatten();
+        facts.paused = client.run(&DescribePause).await.ok().flatten();
         facts.uncompacted = client.run(&ListUncompacted).await.unwrap_or_default();
         facts.space = client.run(&DescribeSpace).await.unwrap_or_default();
         facts.tables = client.run(&DescribeTables).await.unwrap_or_default();

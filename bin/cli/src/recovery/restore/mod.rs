@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use graven_net::tls::UnixTime;
+use graven_net::wall_clock::now_ms;
 use graven_node::backup::{Backup, Prefix, Until};
 use graven_node::bucket::restore::Loss;
 use graven_node::init::NewCluster;
@@ -14,6 +15,7 @@ use graven_node::init::join::SHARED_SECTIONS;
 use graven_node::init::restore::{Restoration, RestoreError};
 use graven_node::render::range::parse_time;
 use graven_replica::features::replay::Undone;
+use graven_replica::features::retention::pause::PAUSE_MS;
 use serde_json::json;
 
 use super::backup;
@@ -152,6 +154,7 @@ impl Restore {
             );
         }
 
+        let paused_until = UnixTime(i64::try_from(now_ms().saturating_add(PAUSE_MS) / 1000).unwrap_or(i64::MAX));
         let has_machine = prefix.state.has_machine() || manifest.state.is_some();
         let has_consumers = prefix.state.has_consumer_groups();
         let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
@@ -171,6 +174,7 @@ impl Restore {
             value["trimmed_later"] = json!(undone.trimmed);
             value["dropped_later"] = json!(undone.dropped);
             value["default_settings"] = json!(default_sections(cluster));
+            value["deletions_paused_until"] = json!(paused_until.to_string());
             value["losses"] = losses::to_json(losses);
             return out::print_json(&value);
         }
@@ -190,6 +194,15 @@ impl Restore {
         if !sections.is_empty() {
             let next = "copy what the old nodes had into each graven.toml before you start them, also `zone`";
             out::note(global, format_args!("a backup has no settings, so [{sections}] have their defaults; {next}"));
+        }
+        if !has_machine {
+            let next = "`graven doctor` names what will go then, and `graven stream set` changes a stream's retention";
+            out::note(
+                global,
+                format_args!(
+                    "nothing is deleted by age or expiry for a day, until {paused_until}, unless space runs short; {next}"
+                ),
+            );
         }
         losses::print(losses, global)?;
         if has_consumers {
@@ -236,7 +249,8 @@ fn note_undone(undone: &Undone, first: u64, global: &Global) {
         out::note(global, format_args!("the fence stays at {fence}, to which it was raised later"));
     }
     if let Some(trimmed) = trimmed.filter(|trimmed| *trimmed > first) {
-        let next = format!("`graven trim --before {trimmed}` repeats it");
+        let next =
+            format!("`graven trim --before {trimmed}` repeats it, with --force if it took records that streams keep");
         out::note(
             global,
             format_args!("records {first} to {} were trimmed later, and that trim is undone; {next}", trimmed - 1),

@@ -235,7 +235,7 @@ impl<'a> Operator<'a> {
         }
 
         locked(&self.round.ledger).on_trim(Source::Log, 0);
-        self.repeat(async |admin| admin.trim(end).await);
+        self.repeat(async |admin| admin.trim_forced(end).await);
     }
 
     /// Compacts twice, because a tombstone is removed only after its key's values have gone.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use graven_protocol::stream_retention::StreamRetention;
+
 use super::{Stream, Streams};
 use crate::offsets::{LogOffset, LogPosition};
 
@@ -22,6 +24,15 @@ impl Streams {
         let pins = self.summary.admin_pins.iter().take_while(move |(place, _)| *place < LogPosition::of(limit));
         let kept = pins.filter_map(move |(place, id)| Some((place.offset_or_zero(), self.latest(*id)?)));
         kept.filter(move |(offset, _)| *offset < limit)
+    }
+
+    /// Lists the streams whose own retention may keep records below the offset `limit`. Each comes
+    /// with a lower bound of its oldest record's log offset, lowest first.
+    pub(crate) fn keeping_before(&self, limit: LogOffset) -> impl Iterator<Item = (LogOffset, &Arc<Stream>)> {
+        let pins = self.summary.pins.iter().map(|(place, id)| (place.offset_or_zero(), *id));
+        let rows = pins.take_while(move |(offset, _)| *offset < limit);
+        let rows = rows.filter_map(|(offset, id)| Some((offset, self.latest(id)?)));
+        rows.filter(|(_, row)| row.retention() != StreamRetention::default() && !row.is_hidden())
     }
 
     /// The oldest log offset that must stay when the log is trimmed only to remove records that no

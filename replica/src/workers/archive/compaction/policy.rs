@@ -6,6 +6,7 @@ use std::sync::Arc;
 use graven_protocol::topics::{HAS_GROWN, split_partition};
 
 use crate::features::archive::holders::PlanInput;
+use crate::features::retention::pause::{Rule, is_suspended};
 use crate::features::streams::table::Stream;
 use crate::id_map::IdMap;
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};
@@ -51,6 +52,7 @@ impl<'a> Policies<'a> {
             let (name, partition) = split_partition(&stream.info.name);
             let topic = topics.get(name).copied().filter(|topic| partition < topic.partitions()).unwrap_or(stream);
             let setting = |name: &str| topic.settings().get(name)?.trim().parse::<u64>().ok();
+            let is_paused = is_suspended(input.pause.as_ref(), stream.info.id, Rule::Age);
             let policy = Policy {
                 stream,
                 min_lag_ms: setting("min.compaction.lag.ms").unwrap_or(0),
@@ -58,7 +60,7 @@ impl<'a> Policies<'a> {
                 // Keep tombstones forever once partitions were added to the topic. A key may then
                 // have moved to another partition, and its tombstone cannot remove the old values
                 // in the previous one.
-                tombstone_ms: if topic.settings().contains_key(HAS_GROWN) {
+                tombstone_ms: if topic.settings().contains_key(HAS_GROWN) || is_paused {
                     u64::MAX
                 } else {
                     setting("delete.retention.ms").unwrap_or(DAY_MS)

@@ -6,7 +6,7 @@ use graven_net::client::{CursorInfo, MemberRole, NodeState, NodeStatus};
 use graven_net::tls::{UnixTime, names_another_cluster};
 use graven_node::certificate::RENEW;
 use graven_node::internals::{CERTIFICATE_WARNING, FIRST_CERTIFICATE_EXPIRES, MACHINE_STATE};
-use graven_protocol::stream_retention::LogFront;
+use graven_protocol::stream_retention::{LogFront, PausedDeletions};
 use graven_protocol::topic_info::GroupInfo;
 
 use super::super::facts::{ClockOffset, ClusterFacts, NodeFacts};
@@ -82,6 +82,9 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Findings) {
     }
     if let Some(front) = &cluster.front {
         log_front(front, found);
+    }
+    if let Some(paused) = &cluster.paused {
+        paused_deletions(paused, found);
     }
     consumers(cluster, found);
 }
@@ -205,6 +208,28 @@ fn cursor_stalled(cursor: &CursorInfo, found: &mut Findings) {
     );
     let advice = "`graven cursor info NAME --stream STREAM` shows who holds the record; start its consumer, or use `graven cursor skip` or `drop`";
     found.add(Level::Warning, "cursor_stalled", None, what, advice);
+}
+
+/// Names what will be deleted when the pause after a restore ends.
+fn paused_deletions(paused: &PausedDeletions, found: &mut Findings) {
+    let PausedDeletions { until_ms, log_before, streams, stream_count } = paused;
+    let mut losses = Vec::from_iter(log_before.map(|offset| format!("the log's records before offset {offset}")));
+    if !streams.is_empty() {
+        let names: Vec<String> = streams.iter().map(|name| format!("{name:?}")).collect();
+        let unnamed = stream_count.saturating_sub(streams.len() as u64);
+        let more = if unnamed > 0 { format!(" and {unnamed} more") } else { String::new() };
+        losses.push(format!("old records, or all, of the streams {}{more}", names.join(", ")));
+    }
+    if losses.is_empty() {
+        return;
+    }
+
+    let until = UnixTime(i64::try_from(until_ms / 1000).unwrap_or(i64::MAX));
+    let what =
+        format!("the pause after the restore ends at {until}, and retention then deletes {}", losses.join(", and "));
+    let advice = "read or back up the records that you need, or keep them with `graven stream set NAME --keep forever \
+        --ttl never`; for the log's records, raise retention.age";
+    found.add(Level::Warning, "deletions_paused", None, what, advice);
 }
 
 /// Reports the oldest record that is still needed, because that record prevents freeing the disk
