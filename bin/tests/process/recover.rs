@@ -200,7 +200,7 @@ fn an_interrupted_recovery_is_gone_on_with_and_nothing_starts_meanwhile() {
     let old_key = std::fs::read(dev.dir.join("n1/node.key")).expect("a key");
     // This directory makes the replacement of the certificates fail, after the log has its new
     // identity.
-    let obstacle = dev.dir.join("n1/node.recover-new");
+    let obstacle = dev.dir.join("n1/node.csr");
     std::fs::create_dir(&obstacle).expect("made");
     let failed = recover(&dev, &["--accept-data-loss"]).expect(1);
     assert!(failed.stderr.contains("run the same command again"), "{}", failed.stderr);

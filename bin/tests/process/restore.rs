@@ -52,7 +52,7 @@ fn a_restore_voids_all_tokens_unless_told_to_keep_them() {
     let mut command = crate::common::graven();
     command.arg("restore").arg(&backup).arg("--dir").arg(temp.path().join("restored"));
     let said = finish(command.args(["--node", "n1=127.0.0.1:5470", "--keep-tokens"]), b"").expect(0).stderr;
-    assert!(said.contains("stolen") && said.contains("`graven certs token revoke NAME`"), "{said}");
+    assert!(said.contains("stolen") && said.contains("`graven certs token revoke NAME --client "), "{said}");
 
     let told = finish(&mut restore_command(&backup, &temp.path().join("voided"), 1), b"").expect(0).stdout;
     assert_eq!(serde_json::from_slice::<Value>(&told).expect("JSON")["voided_tokens"], json!(["stolen"]));

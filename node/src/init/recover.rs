@@ -17,7 +17,7 @@
 //! 6. Rename the staging directory to `recovered-<n>`, beside the configuration.
 //! 7. Remove the journal.
 
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -40,6 +40,7 @@ use super::{
 };
 use crate::config::{NodeConfig, split_address};
 use crate::disk::leftovers::find_leftovers;
+use crate::disk::users_file::replace_users_file;
 
 /// A summary of the surviving node's log, which shows the operator what a recovery would keep.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -365,13 +366,14 @@ impl RecoveryDir {
         }
 
         for (name, path) in files {
-            let fresh = path.with_extension("recover-new");
-            remove(&fresh, fs::remove_file)?;
-            copy(&node.join(name), &fresh)?;
-            fs::rename(&fresh, path).map_err(InitError::io("replace", path))?;
-            if let Some(dir) = path.parent() {
-                sync_dir(dir)?;
+            // The target of a link may serve other nodes too, so only the link is replaced.
+            if path.is_symlink() {
+                remove(path, fs::remove_file)?;
             }
+            let staged = node.join(name);
+            let mode = fs::metadata(&staged).map_err(InitError::io("copy", &staged))?.mode();
+            let bytes = fs::read(&staged).map_err(InitError::io("copy", &staged))?;
+            replace_users_file(path, &bytes, mode & 0o777).map_err(InitError::io("replace", path))?;
         }
         Ok(())
     }

@@ -195,8 +195,10 @@ impl Restore {
             let next = "copy what the old nodes had into each graven.toml before you start them, also `zone`";
             out::note(global, format_args!("a backup has no settings, so [{sections}] have their defaults; {next}"));
         }
+        // Without `--client`, the printed commands could reach the old cluster.
+        let client = format!("--client {}", crate::context::quoted(&created.client_file));
         if !has_machine {
-            let next = "`graven doctor` names what will go then, and `graven stream set` changes a stream's retention";
+            let next = format!("`graven doctor {client}` names what will go then");
             out::note(
                 global,
                 format_args!(
@@ -210,11 +212,11 @@ impl Restore {
             out::note(global, format_args!("the members of consumer groups join again by themselves; {next}"));
         }
         backup::note_skipped(&missing, global);
-        note_undone(&undone, offsets.start, global);
+        note_undone(&undone, offsets.start, &client, global);
         note_voided(&voided, global);
         if !tokens.is_empty() {
             let made = UnixTime(i64::try_from(manifest.created_ms / 1000).unwrap_or(i64::MAX));
-            let next = "revoke each that was revoked since with `graven certs token revoke NAME`";
+            let next = format!("revoke each that was revoked since with `graven certs token revoke NAME {client}`");
             out::note(
                 global,
                 format_args!("these access tokens were valid at {made} and are again: {}; {next}", tokens.join(", ")),
@@ -239,7 +241,7 @@ pub(crate) fn note_voided(tokens: &[String], global: &Global) {
 
 /// Tells the user what became of changes made after the `--until` point. Token revocations and a
 /// raised fencing token stay in force. Trimmed records and dropped streams are restored.
-fn note_undone(undone: &Undone, first: u64, global: &Global) {
+fn note_undone(undone: &Undone, first: u64, client: &str, global: &Global) {
     let Undone { revoked, fence, trimmed, dropped } = undone;
     if !revoked.is_empty() {
         let names = revoked.join(", ");
@@ -249,8 +251,9 @@ fn note_undone(undone: &Undone, first: u64, global: &Global) {
         out::note(global, format_args!("the fence stays at {fence}, to which it was raised later"));
     }
     if let Some(trimmed) = trimmed.filter(|trimmed| *trimmed > first) {
-        let next =
-            format!("`graven trim --before {trimmed}` repeats it, with --force if it took records that streams keep");
+        let next = format!(
+            "`graven trim --before {trimmed} {client}` repeats it, with --force if it took records that streams keep"
+        );
         out::note(
             global,
             format_args!("records {first} to {} were trimmed later, and that trim is undone; {next}", trimmed - 1),
@@ -258,7 +261,7 @@ fn note_undone(undone: &Undone, first: u64, global: &Global) {
     }
     if !dropped.is_empty() {
         let names: Vec<String> = dropped.iter().map(|name| out::column(name)).collect();
-        let next = "`graven stream drop NAME` drops them again";
+        let next = format!("`graven stream drop NAME {client}` drops them again");
         out::note(global, format_args!("these streams were dropped later and are back: {}; {next}", names.join(", ")));
     }
 }

@@ -466,6 +466,7 @@ impl Replace {
     /// they get new certificates.
     async fn switch_after_loss(&self, second: &Signer, authority: &Authority, global: &Global) -> CliResult {
         let cluster = Cluster { dir: self.dir.clone(), request: false };
+        let names = Vec::from_iter(cluster.nodes()?.into_iter().map(|config| config.name));
         let endpoints = cluster.endpoints()?;
         self.mark(Replacement::SWITCHED)?;
 
@@ -474,7 +475,6 @@ impl Replace {
         let file = self.dir.join("client.toml");
         written(&file, replace_users_file(&file, client_toml(&endpoints).as_bytes(), 0o644))?;
 
-        let names = Vec::from_iter(cluster.nodes().into_iter().map(|config| config.name));
         let silent = self.await_new_admin(&names, global).await;
         for name in &silent {
             out::note(

@@ -236,13 +236,14 @@ impl Cluster {
         Ok(running::confirmed_nodes(&self.dir, signer, global)?.unwrap_or_default())
     }
 
-    /// Loads `*/graven.toml` in the cluster's directory, sorted by node name. Skips invalid files.
-    fn nodes(&self) -> Vec<NodeConfig> {
-        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let mut configs: Vec<_> =
-            entries.filter_map(|entry| NodeConfig::load(entry.path().join("graven.toml")).ok()).collect();
+    /// Loads `*/graven.toml` in the cluster's directory, sorted by node name.
+    fn nodes(&self) -> CliResult<Vec<NodeConfig>> {
+        let files =
+            fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path().join("graven.toml"));
+        let configs: Result<Vec<_>, _> = files.filter(|file| file.exists()).map(NodeConfig::load).collect();
+        let mut configs = configs.map_err(Failure::config)?;
         configs.sort_by(|a, b| a.name.cmp(&b.name));
-        configs
+        Ok(configs)
     }
 
     fn issue_node(&self, name: &str, address: &str, global: &Global) -> CliResult {
@@ -276,7 +277,10 @@ impl Cluster {
     }
 
     fn unknown_node(&self, name: &str) -> Failure {
-        let nodes: Vec<_> = self.nodes().into_iter().map(|config| config.name).collect();
+        let nodes: Vec<_> = match self.nodes() {
+            Ok(configs) => configs.into_iter().map(|config| config.name).collect(),
+            Err(invalid) => return invalid,
+        };
         let dir = self.dir.display();
         Failure::usage(match nodes.as_slice() {
             [] => format!("{dir} contains no node's directory; {NAME_THE_DIR}"),
@@ -350,7 +354,7 @@ impl Cluster {
                 table.remove("endpoints").ok_or_else(|| failed("there are none"))?
             }
             Err(error) => {
-                let nodes = self.nodes().into_iter().map(|node| (node.name, node.advertise.client.into()));
+                let nodes = self.nodes()?.into_iter().map(|node| (node.name, node.advertise.client.into()));
                 let nodes: toml::Table = nodes.collect();
                 if error.kind() != io::ErrorKind::NotFound || nodes.is_empty() {
                     return Err(failed(&format!("{error}; {NAME_THE_DIR}")));
