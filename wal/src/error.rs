@@ -215,13 +215,13 @@ pub enum OpenError {
     /// count. [`crate::Wal::open`] itself reports such a directory as damaged.
     #[error(
         "the files of two copies of the log are mixed: {}.seg to {}.seg do not lead to {}.seg to {}.seg, and {why}",
-        earlier.start(), earlier.end(), later.start(), later.end()
+        earlier.0, earlier.1, later.0, later.1
     )]
     Mixed {
-        /// The first group of segment files.
-        earlier: RangeInclusive<SegmentId>,
-        /// The second group of segment files.
-        later: RangeInclusive<SegmentId>,
+        /// The lowest and the highest segment of the first group of files.
+        earlier: (SegmentId, SegmentId),
+        /// The lowest and the highest segment of the second group.
+        later: (SegmentId, SegmentId),
         /// Why the first group was not set aside, as text for the error message.
         why: String,
     },

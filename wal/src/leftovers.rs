@@ -132,7 +132,7 @@ impl Leftovers {
         let ids = || names.iter().filter_map(|name| segment_of(name));
         let range = |is_earlier: bool| {
             let ids = ids().filter(|id| (*id < self.first_kept) == is_earlier);
-            SegmentId(ids.clone().min().unwrap_or(self.first_kept))..=SegmentId(ids.max().unwrap_or(self.first_kept))
+            (SegmentId(ids.clone().min().unwrap_or(self.first_kept)), SegmentId(ids.max().unwrap_or(self.first_kept)))
         };
         OpenError::Mixed { earlier: range(true), later: range(false), why }
     }

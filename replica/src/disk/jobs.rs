@@ -1,6 +1,7 @@
 //! Execution of disk jobs, shared by the daemon's log thread and the simulator.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use graven_frame::Frame;
 use graven_raft::Index;
@@ -79,21 +80,21 @@ pub enum DiskError {
     Log(#[from] AppendError),
     /// A checkpoint operation failed for a reason other than a full disk.
     #[error("{0}; pending writes are not acknowledged: check the disk, then start this node again")]
-    Checkpoint(std::sync::Arc<CheckpointError>),
+    Checkpoint(Arc<CheckpointError>),
     /// A marker file could not be removed. That file records that the end of the log was lost.
     #[error("{0}; check the disk, then start this node again")]
-    Marker(std::sync::Arc<MarkerError>),
+    Marker(Arc<MarkerError>),
 }
 
 impl From<MarkerError> for DiskError {
     fn from(error: MarkerError) -> DiskError {
-        DiskError::Marker(std::sync::Arc::new(error))
+        DiskError::Marker(Arc::new(error))
     }
 }
 
 impl From<CheckpointError> for DiskError {
     fn from(error: CheckpointError) -> DiskError {
-        DiskError::Checkpoint(std::sync::Arc::new(error))
+        DiskError::Checkpoint(Arc::new(error))
     }
 }
 
@@ -116,24 +117,31 @@ pub fn run_with<D: Disk>(
     sync: impl FnOnce(&mut Wal<D>) -> Result<(), AppendError>,
 ) -> Result<JobsOutcome, DiskError> {
     let mut ran = JobsOutcome { done: None, disk_full: false, saved: Saved::default(), released: None };
+    let mut written = write_jobs(wal, queue, &mut ran)?;
+    if ran.disk_full {
+        release_early(wal, queue, &mut ran)?;
+        written |= install_early(wal, queue, &mut ran)?;
+    }
+    if written {
+        sync(wal)?;
+    }
+    Ok(ran)
+}
+
+/// Writes the queued jobs in order, until one finds the disk full. Returns whether anything needs a
+/// sync.
+fn write_jobs<D: Disk>(
+    wal: &mut Wal<D>,
+    queue: &mut VecDeque<DiskJob>,
+    ran: &mut JobsOutcome,
+) -> Result<bool, DiskError> {
     let mut written = false;
     let mut is_short_of_space = false;
     while let Some(job) = queue.front_mut() {
-        if let Some(hard_state) = job.hard_state {
-            let vote = hard_state.vote.map(|node| node.0);
-            match wal.set_hard_state(HardState { term: hard_state.term.0, vote }) {
-                Ok(()) => {}
-                // Even the disk space reserved for votes is used up, which can happen after a crash
-                // on a full disk. The disk job stays queued, and the messages that depend on the
-                // job keep waiting.
-                Err(AppendError::DiskFull { .. }) => {
-                    ran.disk_full = true;
-                    break;
-                }
-                Err(error) => return Err(error.into()),
-            }
-            job.hard_state = None;
-            written = true;
+        written |= write_hard_state(wal, job)?;
+        if job.hard_state.is_some() {
+            ran.disk_full = true;
+            break;
         }
 
         let count = if is_short_of_space { 1 } else { joinable_jobs(queue) };
@@ -156,19 +164,28 @@ pub fn run_with<D: Disk>(
             // index could refer to old entries that the frames are about to overwrite.
             wal.note_commit(job.commit.0);
             if let Some(file_op) = &job.file_op {
-                run_file_op(wal, file_op, &mut ran)?;
+                run_file_op(wal, file_op, ran)?;
             }
             ran.done = Some(job.sequence);
         }
     }
+    Ok(written)
+}
 
-    if ran.disk_full {
-        release_early(wal, queue, &mut ran)?;
+/// Writes the hard state of `job`, and takes it out of the job. Returns whether there was one, and
+/// space for it.
+fn write_hard_state<D: Disk>(wal: &mut Wal<D>, job: &mut DiskJob) -> Result<bool, DiskError> {
+    let Some(hard_state) = job.hard_state else { return Ok(false) };
+    let vote = hard_state.vote.map(|node| node.0);
+    match wal.set_hard_state(HardState { term: hard_state.term.0, vote }) {
+        Ok(()) => {}
+        // Even the disk space reserved for votes is used up, which can happen after a crash on a
+        // full disk. The disk job stays queued, and the messages that depend on it keep waiting.
+        Err(AppendError::DiskFull { .. }) => return Ok(false),
+        Err(error) => return Err(error.into()),
     }
-    if written {
-        sync(wal)?;
-    }
-    Ok(ran)
+    job.hard_state = None;
+    Ok(true)
 }
 
 /// The number of jobs at the front of `queue` whose entries can share one write. With `O_DSYNC`,
@@ -206,6 +223,45 @@ fn release_early<D: Disk>(
         }
     }
     Ok(())
+}
+
+/// Runs a queued install ahead of the entries that wait for disk space, and then the remaining
+/// jobs. Returns whether anything needs a sync.
+///
+/// The install replaces those entries anyway, and no job counts as done before the install is
+/// durable. So no crash and no message can tell that the entries were never written.
+fn install_early<D: Disk>(
+    wal: &mut Wal<D>,
+    queue: &mut VecDeque<DiskJob>,
+    ran: &mut JobsOutcome,
+) -> Result<bool, DiskError> {
+    let found = queue.iter().enumerate().find_map(|(at, job)| match &job.file_op {
+        Some(FileOp::Install(checkpoint)) => Some((at, Arc::clone(checkpoint))),
+        _ => None,
+    });
+    let Some((at, checkpoint)) = found else { return Ok(false) };
+
+    // The log must have the term of the checkpoint's leader before it begins after the checkpoint.
+    let mut written = false;
+    for job in queue.range_mut(..=at) {
+        written |= write_hard_state(wal, job)?;
+        if job.hard_state.is_some() {
+            return Ok(written);
+        }
+    }
+
+    run_file_op(wal, &FileOp::Install(Arc::clone(&checkpoint)), ran)?;
+    if !ran.saved.has(Index(checkpoint.base.index)) {
+        return Ok(written);
+    }
+
+    for job in queue.range_mut(..=at) {
+        job.frames.clear();
+        // A checkpoint of the replaced log counts as not saved, as on a full disk.
+        job.file_op.take_if(|file_op| !matches!(file_op, FileOp::Recovered));
+    }
+    ran.disk_full = false;
+    write_jobs(wal, queue, ran)
 }
 
 /// A deletion of files that the log no longer needs. It runs on another thread than the jobs,
@@ -546,6 +602,29 @@ mod tests {
             assert_eq!(last, if found.is_some() { 900 } else { before }, "call {calls}");
             if ran.is_ok() {
                 return assert!(found.is_some());
+            }
+        }
+    }
+
+    #[test]
+    fn an_install_passes_an_entry_that_waits_for_space_and_is_whole_or_was_not() {
+        for calls in 0.. {
+            let disk = SimDisk::new(calls);
+            let mut wal = full_log(&disk);
+            while wal.append(&[record_after(&wal.tail())]).is_ok() {}
+            wal.sync().expect("no fault");
+            let before = wal.last_index();
+
+            let mut queue = jobs([FileOp::Install(checkpoint(900, 100))]);
+            let frames = vec![record_after(&wal.tail())];
+            queue.push_front(DiskJob { sequence: 0, commit: Index::ZERO, hard_state: None, frames, file_op: None });
+            disk.power_off_after(calls);
+            let ran = run(&mut wal, &mut queue);
+
+            let (_, last, found) = start(&disk.crash(calls)).unwrap_or_else(|error| panic!("call {calls}: {error}"));
+            assert_eq!(last, if found.is_some() { 900 } else { before }, "call {calls}");
+            if let Ok(ran) = ran {
+                return assert!(found.is_some() && queue.is_empty() && !ran.disk_full);
             }
         }
     }

@@ -112,7 +112,7 @@ async fn touch_due(log: &ReplicatedLog, unreported: &mut HashMap<u64, Unreported
         match answer {
             Some((id, Ok(()))) => drop(unreported.remove(&id)),
             Some((id, Err(_))) => {
-                drop(unreported.entry(id).and_modify(|known| known.due = Instant::now() + RETRY_PAUSE))
+                unreported.entry(id).and_modify(|known| known.due = Instant::now() + RETRY_PAUSE);
             }
             None => return,
         }

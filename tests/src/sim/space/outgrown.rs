@@ -12,6 +12,8 @@ use crate::cluster::Cluster;
 const KEYS_MAX: u64 = 40;
 /// So many records fill the follower's spare segments, and some more of the leader's.
 const RECORDS: u64 = 60;
+/// A checkpoint without keys is smaller than this.
+const SMALL_CHECKPOINT_BYTES: u64 = 4096;
 
 impl Cluster {
     pub(super) fn outgrow_a_follower(&mut self) -> Checked {
@@ -51,7 +53,8 @@ impl Cluster {
             self.append_many(Load::Trimmed, Urgency::Patient, RECORDS / 4)?;
         }
         self.trim_all()?;
-        self.await_follower(follower, "a follower, after the keys are deleted", |_| true)?;
+        let has_any_space = |cluster: &Cluster| cluster.has_any_space(follower);
+        self.await_follower(follower, "a follower, after the keys are deleted", has_any_space)?;
 
         self.trace.line(self.now_us, format_args!("the other program frees its space"));
         self.limit_disks(|node| sizes[node as usize - 1]);
@@ -104,6 +107,15 @@ impl Cluster {
             .is_some_and(|process| process.wal.has_reserve() && process.reader.stats().segments > 1);
         let segment_bytes = node.options().segment_bytes;
         has_spare && sizes.max().is_some_and(|bytes| (bytes as u64) < segment_bytes / 8 * 7)
+    }
+
+    /// Whether the other program has left `follower` space for a small checkpoint. Votes can use up
+    /// its spare segment, and P14 promises nothing for a disk of less than ten segments.
+    fn has_any_space(&self, follower: u64) -> bool {
+        let node = self.node(follower);
+        let free = node.disk_bytes.unwrap_or(u64::MAX).saturating_sub(node.disk.used_bytes());
+        let has_spare = node.process.as_ref().is_none_or(|process| process.wal.has_reserve());
+        has_spare || free + graven_snapshot::spare_bytes(&node.disk) >= SMALL_CHECKPOINT_BYTES
     }
 
     /// Runs until `follower` has all entries that are committed now, for as long as `can` holds.

@@ -80,6 +80,7 @@ fn well() -> ClusterFacts {
         members: Some(MemberList { members: (1..=3).map(voter).collect(), changing: false }),
         client: Credentials { certificate_expires: far.clone(), ca_expires: far, readable_keys: Vec::new() },
         front: None,
+        paused: None,
         uncompacted: Default::default(),
         tables: Vec::new(),
         without_checkpoint: Vec::new(),
