@@ -202,6 +202,11 @@ impl Replica {
             }
         }
 
+        if report.saved.has_withdrawn_install {
+            self.ctx.disk.withdraw_install();
+            self.on_installed(now, report.saved);
+        }
+
         if let Some(began) = write_began {
             self.ctx.core.queued_writes_begin(now.tick);
             let wait_us = self.policy.wait_us(Cause::SlowDisk);

@@ -51,7 +51,12 @@ pub struct JobsOutcome {
 /// The checkpoints that were made durable, each identified by the index of its last entry. They are
 /// listed individually, because on a nearly full disk the save of any checkpoint may fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Saved([Index; SAVED_MAX]);
+pub struct Saved {
+    indexes: [Index; SAVED_MAX],
+    /// Whether the job of an install was withdrawn, because its checkpoint did not fit while an
+    /// earlier job waits for space. That job is never reported as done.
+    pub(crate) has_withdrawn_install: bool,
+}
 
 /// Maximum number of checkpoints in one report of completed disk jobs. It allows for all local
 /// saves in flight, plus one checkpoint installed from a peer.
@@ -60,7 +65,7 @@ const SAVED_MAX: usize = SAVING_MAX + 1;
 impl Saved {
     fn note(&mut self, index: Index) {
         // 0 marks a free slot; no checkpoint ends at entry 0.
-        if let Some(slot) = self.0.iter_mut().find(|slot| **slot == Index::ZERO) {
+        if let Some(slot) = self.indexes.iter_mut().find(|slot| **slot == Index::ZERO) {
             *slot = index;
         }
     }
@@ -68,7 +73,7 @@ impl Saved {
     /// Whether the checkpoint at entry `index` was made durable.
     #[must_use]
     pub fn has(&self, index: Index) -> bool {
-        self.0.contains(&index)
+        self.indexes.contains(&index)
     }
 }
 
@@ -252,6 +257,9 @@ fn install_early<D: Disk>(
 
     run_file_op(wal, &FileOp::Install(Arc::clone(&checkpoint)), ran)?;
     if !ran.saved.has(Index(checkpoint.base.index)) {
+        // The leader may offer a smaller checkpoint, but only once it knows of this failure.
+        queue.remove(at);
+        ran.saved.has_withdrawn_install = true;
         return Ok(written);
     }
 
@@ -627,6 +635,19 @@ mod tests {
                 return assert!(found.is_some() && queue.is_empty() && !ran.disk_full);
             }
         }
+    }
+
+    #[test]
+    fn an_install_that_does_not_fit_behind_a_waiting_entry_is_withdrawn() {
+        let mut wal = full_log(&SimDisk::new(1));
+        while wal.append(&[record_after(&wal.tail())]).is_ok() {}
+
+        let mut queue = jobs([FileOp::Install(checkpoint(900, 1 << 20))]);
+        let frames = vec![record_after(&wal.tail())];
+        queue.push_front(DiskJob { sequence: 0, commit: Index::ZERO, hard_state: None, frames, file_op: None });
+        let ran = run(&mut wal, &mut queue).expect("no fault");
+        assert!(ran.disk_full && ran.saved.has_withdrawn_install);
+        assert_eq!((ran.done, queue.len()), (None, 1));
     }
 
     #[test]

@@ -124,6 +124,19 @@ impl DiskQueue {
         self.jobs.pop_front()
     }
 
+    /// Removes the job that installs a checkpoint, which the log thread has withdrawn. Its messages
+    /// then wait for the job before it.
+    pub(crate) fn withdraw_install(&mut self) {
+        let is_install = |job: &Job| matches!(job.after, OnCompletion::Installed);
+        let Some(at) = self.jobs.iter().position(is_install) else { return };
+        let before = at.checked_sub(1).map_or(0, |before| self.jobs[before].sequence);
+        let Some(withdrawn) = self.jobs.remove(at) else { return };
+
+        for held in self.messages.iter_mut().filter(|held| held.after_job == withdrawn.sequence) {
+            held.after_job = before;
+        }
+    }
+
     /// Removes and returns the oldest delayed message if the disk job that it waits for is
     /// complete. `sequence` is the number of the last completed job.
     pub(crate) fn next_message(&mut self, sequence: u64) -> Option<(NodeId, Message)> {
