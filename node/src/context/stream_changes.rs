@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use graven_net::lock::lock;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::topics::split_partition;
+use graven_protocol::work::dead_letter_source;
 use graven_replica::LogOffset;
 use graven_replica::features::streams::derived::BaseName;
 use graven_replica::features::streams::table::{Stream, Streams};
@@ -148,7 +149,9 @@ impl StreamChanges {
         let has_prefixes = !listed.readers.prefixes.is_empty();
         listed.changes.extend(changed.iter().map(|&id| {
             let state = streams.get(id).filter(|stream| !stream.info.is_dropped).cloned();
-            let base = state.as_ref().filter(|_| has_prefixes).map(|state| streams.base_name(&state.info.name));
+            let name = state.as_ref().filter(|_| has_prefixes).map(|state| state.info.name.as_str());
+            let derived = name.filter(|name| split_partition(name).1 > 0 || dead_letter_source(name).is_some());
+            let base = derived.map(|name| streams.base_name(name));
             Change { id, state, base: base.unwrap_or(BaseName::Stream) }
         }));
 

@@ -56,7 +56,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<stream_retention::CreateStream>(),
     entry::<stream_retention::DescribeFront>().for_monitors(),
     entry::<stream_retention::DescribeLocalStream>(),
-    entry::<stream_retention::DescribePause>(),
+    entry::<stream_retention::DescribePause>().for_monitors(),
     entry::<stream_retention::DescribeStream>(),
     entry::<stream_retention::ForceTrim>(),
     entry::<stream_retention::SetStream>(),

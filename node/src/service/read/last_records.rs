@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_net::server::{Failure, Feed as _, FeedItem};
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_replica::LogOffset;
 use graven_replica::features::streams::table::DroppedRecords;
 use tokio::time::{Instant, timeout_at};
@@ -20,7 +20,7 @@ const STEP_OFFSETS_MAX: u64 = 1 << 20;
 const READ_BYTES: usize = 256 << 10;
 
 /// The offset at which the last `count` records in `log` begin. The search goes backwards, in
-/// growing steps. Offsets that it does not reach in time count as records.
+/// growing steps, and fails if it takes too long.
 pub(super) async fn find(context: &NodeContext, log: Range<LogOffset>, count: u64) -> Result<LogOffset, Failure> {
     let dropped = Arc::clone(&context.log.dropped.borrow());
     let gaps_end = dropped.end().max(context.storage.records.list().complete_from());
@@ -37,7 +37,13 @@ pub(super) async fn find(context: &NodeContext, log: Range<LogOffset>, count: u6
         }
 
         let from = end.saturating_sub(step.min(STEP_OFFSETS_MAX)).max(log.start);
-        let Ok(found) = timeout_at(deadline, visible(context, &dropped, from..end)).await else { return Ok(latest) };
+        let Ok(found) = timeout_at(deadline, visible(context, &dropped, from..end)).await else {
+            let message = format!(
+                "the last {count} records were not found in time among the deleted ones; they begin before offset \
+                {latest}, so start at an offset or a time, or read a stream"
+            );
+            return Err(Failure::refused(ErrorCode::Unavailable, message));
+        };
         for offsets in found?.into_iter().rev() {
             let len = offsets.end - offsets.start;
             if len >= missing {

@@ -16,6 +16,7 @@ use graven_net::wall_clock::now_ms;
 use graven_replica::Replica;
 use graven_replica::features::streams::table::StreamCommand;
 use tokio::time::Instant;
+use tracing::debug;
 
 use crate::context::stream_uses::{InUse, Lasting};
 use crate::context::{NodeContext, ReplicatedLog, StreamsState};
@@ -30,7 +31,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 const LASTING_ROUNDS: u32 = 4;
 /// An unreported use is looked up at least this often, so that those of dropped streams go.
 const LOOKUP_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The pause before a failed touch is repeated.
+/// The pause before a touch is repeated, unless the log shows it by then.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 /// Number of streams that one call to the protocol thread looks up.
 const PAGE_STREAMS: usize = 1024;
@@ -92,7 +93,8 @@ fn find_unreported(replica: &Replica, uses: &[(u64, Option<u64>)], now: Instant)
     uses.iter().filter_map(find).collect()
 }
 
-/// Touches the streams that are due at `now`, and forgets their uses unless that fails.
+/// Touches the streams that are due at `now`. Their uses stay until the log shows them, because the
+/// leader also acknowledges a touch that comes too early by its own clock.
 async fn touch_due(log: &ReplicatedLog, unreported: &mut HashMap<u64, Unreported>, now: Instant) {
     let due: Vec<u64> = unreported.iter().filter(|(_, known)| known.due <= now).map(|(id, _)| *id).collect();
     if due.is_empty() {
@@ -109,17 +111,13 @@ async fn touch_due(log: &ReplicatedLog, unreported: &mut HashMap<u64, Unreported
             answer = answers.next() => answer,
             _ = leader.changed() => None,
         };
-        match answer {
-            Some((id, Ok(()))) => drop(unreported.remove(&id)),
-            Some((id, Err(_))) => {
-                unreported.entry(id).and_modify(|known| known.due = Instant::now() + RETRY_PAUSE);
-            }
-            None => return,
-        }
+        let Some(id) = answer else { return };
+        unreported.entry(id).and_modify(|known| known.due = Instant::now() + RETRY_PAUSE);
     }
 }
 
-async fn touch(log: &ReplicatedLog, id: u64) -> (u64, Result<(), Failure>) {
+/// Sends one touch, and returns `id` once the leader has answered or the attempt has failed.
+async fn touch(log: &ReplicatedLog, id: u64) -> u64 {
     let node = Caller::new(log.local.config.name.as_str(), Role::Admin);
     let send = async {
         match leader_of(log)? {
@@ -132,5 +130,9 @@ async fn touch(log: &ReplicatedLog, id: u64) -> (u64, Result<(), Failure>) {
             }
         }
     };
-    (id, send.await)
+    let sent: Result<(), Failure> = send.await;
+    if let Err(failure) = sent {
+        debug!("cannot touch the stream {id} now: {failure}");
+    }
+    id
 }
