@@ -2,7 +2,7 @@
 
 pub use crate::disk::calls::{free_bytes, with_timeout};
 pub use crate::disk::dir_entries::{create_dirs, names_in};
-pub use crate::disk::leftovers::{chains_at_checkpoints, check_may_cut, find_leftovers, open_without_leftovers};
+pub use crate::disk::leftovers::{check_may_cut, find_leftovers, foreign_checkpoints, open_without_leftovers};
 pub use crate::disk::newest_segment::{NEWEST_SEGMENT_FILE, find_lost_segment, forget_newest_segment};
 pub use crate::disk::replace_file::replace_file;
 pub use crate::disk::users_file::{UsersFile, replace_users_file};

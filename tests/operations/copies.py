@@ -266,6 +266,8 @@ def use_mixed_copies(
         if refusal := site.try_start(name):
             assert refusal.returncode == 6 and advised(refusal.stderr, "rsync"), refusal.stderr
             assert verified.returncode == 6, f"`wal verify` passes what the start refuses: {refusal.stderr}"
+            planned = site.run(f"graven wal repair hosts/{name}/data")
+            assert "nothing to repair" not in planned.stdout or "different log" not in refusal.stderr, refusal.stderr
         else:
             started.append(name)
 

@@ -104,7 +104,7 @@ fn a_restore_pauses_retention_by_age_and_doctor_names_what_will_go() {
     assert!(bare.run(&["read"], b"").expect(0).text().starts_with("plain\norder\n"));
 
     let findings = bare.run(&["doctor"], b"").text();
-    let named = r#"the log's records before offset 1, and old records, or all, of the streams "orders""#;
+    let named = r#"the log's records before offset 3, and old records, or all, of the streams "orders""#;
     assert!(findings.contains(named), "{findings}");
 
     bare.run(&["stream", "set", "orders", "--keep", "1s"], b"").expect(0);

@@ -21,9 +21,9 @@ use std::collections::BTreeMap;
 
 use graven_frame::Chain;
 use graven_replica::disk::proven_release::{LogExtent, proven_release};
-use graven_replica::disk::restore::checkpoint_of_other_history;
+use graven_replica::disk::restore::checkpoints_of_other_history;
 use graven_snapshot::{CheckpointError, Released};
-use graven_wal::inspect::{self, EntryInfo};
+use graven_wal::inspect::{self, EntryInfo, Inspection};
 use graven_wal::leftovers::{Candidates, Leftovers, SeamCause, seams};
 use graven_wal::{Disk, LogBase, OpenError, Options, Recovered, SegmentId, Wal};
 use tracing::warn;
@@ -70,7 +70,10 @@ pub fn find_leftovers<D: Disk>(disk: &D) -> Result<Leftovers, OpenError> {
     }
 
     match seams(&leftovers.hide(disk.clone()))?.into_iter().find(|seam| seam.cause == SeamCause::Copy) {
-        Some(seam) => Err(seam.earlier.refusal(disk, NOT_RELEASED.to_owned())),
+        Some(seam) => {
+            let why = format!("{NOT_RELEASED}; the {} group has the newest entry", newest_group(disk, seam.earlier)?);
+            Err(seam.earlier.refusal(disk, why))
+        }
         None => Ok(leftovers),
     }
 }
@@ -96,13 +99,14 @@ pub fn check_may_cut<D: Disk>(disk: &D) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// The chain values of the entries with which the stored checkpoints end, as far as the log has
-/// them. Reads the whole log.
+/// The checkpoints that were made from another history than the undamaged `log`. Reads the whole
+/// log.
 ///
 /// # Errors
 /// The directory cannot be read.
-pub fn chains_at_checkpoints<D: Disk>(disk: &D) -> Result<BTreeMap<u64, Chain>, OpenError> {
-    chains_at(disk, &usable(graven_snapshot::stored(disk))?.unwrap_or_default())
+pub fn foreign_checkpoints<D: Disk>(disk: &D, log: &Inspection) -> Result<Vec<u64>, OpenError> {
+    let chains = chains_at(disk, &usable(graven_snapshot::stored(disk))?.unwrap_or_default())?;
+    Ok(checkpoints_of_other_history(disk, &log.base, &log.tail, |index| chains.get(&index).copied()))
 }
 
 /// `indexes` must be sorted. Of several entries with one index, the last has superseded the others.
@@ -147,10 +151,10 @@ fn check_one_history<D: Disk>(disk: &D, candidates: Candidates) -> Result<(), Op
     }
 
     let Some(last_index) = last_index else { return Ok(()) };
-    let chains = chains_at_checkpoints(&rest)?;
+    let foreign = foreign_checkpoints(&rest, &inspect::scan(&rest)?)?;
     let stored = usable(graven_snapshot::stored(disk))?.unwrap_or_default();
     let beyond = stored.into_iter().find(|index| *index > last_index);
-    if let Some(index) = checkpoint_of_other_history(disk, &base, |index| chains.get(&index).copied()).or(beyond) {
+    if let Some(index) = foreign.first().copied().or(beyond) {
         return refuse(format!("{} does not belong to the second group", graven_snapshot::name_of(index)));
     }
     find_lost_segment(disk, &identity, last_index).map_or(Ok(()), refuse)
@@ -191,6 +195,13 @@ fn needs_no_earlier_files<D: Disk>(disk: &D) -> bool {
     };
     let frame = |index: u64| inspect::frame(disk, entries.get(&index)?).ok();
     proven_release(disk, extent, &Released::default(), frame).is_some()
+}
+
+/// Whether the entry that was written last is among the `earlier` files or the others, in a word.
+fn newest_group<D: Disk>(disk: &D, earlier: Leftovers) -> Result<&'static str, OpenError> {
+    let newest = inspect::entries(disk)?.flatten().max_by_key(|entry| entry.header.timestamp_ms);
+    let is_earlier = newest.is_some_and(|entry| Some(entry.segment) < earlier.first_kept());
+    Ok(if is_earlier { "first" } else { "second" })
 }
 
 /// An unreadable file proves nothing. Each caller reads it again, and reports it.

@@ -39,8 +39,8 @@ pub const UNFINISHED_COPY: &str = "if this directory is a copy that has not run 
 #[must_use]
 pub fn mixed_copies_advice() -> String {
     format!(
-        "{UNFINISHED_COPY}; {OVER_NEWER_FILES}; otherwise see with `ls -l` which files were written last, move the \
-        unwanted segments and checkpoints out of the directory, and run `graven wal verify`"
+        "{UNFINISHED_COPY}; {OVER_NEWER_FILES}; otherwise move the files of the history that you do not want out of the \
+        directory, first its segments, and then the checkpoints that `graven wal verify` lists"
     )
 }
 

@@ -124,7 +124,8 @@ pub fn restore<D: Disk>(
     }
 
     let chain_at = |index| reader.header(index).ok().map(|header| header.chain);
-    if let Some(index) = checkpoint_of_other_history(disk, &recovered.base, chain_at) {
+    let last = LogBase { index: recovered.last_index, timestamp_ms: recovered.last_timestamp_ms, ..LogBase::default() };
+    if let Some(&index) = checkpoints_of_other_history(disk, &recovered.base, &last, chain_at).first() {
         return Err(RestoreError::Contradicted { index });
     }
 
@@ -136,22 +137,26 @@ pub fn restore<D: Disk>(
     Ok((restored, aside))
 }
 
-/// Finds a checkpoint that was made from another history of the log that begins after `base`, and
-/// that a copy has brought into the directory. `chain_at` reads the chain value of an entry.
+/// Lists the checkpoints that were made from another history of the log, and that a copy has
+/// brought into the directory. The log begins after `base` and ends with `last`. `chain_at` reads
+/// the chain value of an entry.
 ///
-/// Timestamps never fall along a log, so that also shows in a checkpoint before `base`.
-pub fn checkpoint_of_other_history<D: Disk>(
+/// Timestamps never fall along a log, so they also tell for checkpoints before or beyond it.
+pub fn checkpoints_of_other_history<D: Disk>(
     disk: &D,
     base: &LogBase,
+    last: &LogBase,
     chain_at: impl Fn(u64) -> Option<Chain>,
-) -> Option<u64> {
+) -> Vec<u64> {
     let is_of_other_history = |found: LogBase| match found.index.cmp(&base.index) {
         Ordering::Less => found.timestamp_ms > base.timestamp_ms,
         Ordering::Equal => found.chain != base.chain,
+        Ordering::Greater if found.index > last.index => found.timestamp_ms < last.timestamp_ms,
         Ordering::Greater => chain_at(found.index).is_some_and(|chain| chain != found.chain),
     };
-    let mut stored = graven_snapshot::stored(disk).ok()?.into_iter();
-    stored.find(|index| graven_snapshot::read_base(disk, *index).is_ok_and(is_of_other_history))
+    let mut stored = graven_snapshot::stored(disk).unwrap_or_default();
+    stored.retain(|index| graven_snapshot::read_base(disk, *index).is_ok_and(is_of_other_history));
+    stored
 }
 
 /// The position at which the log should begin, even if its first segments are lost. It is the zero

@@ -55,7 +55,7 @@ pub(super) fn kept_refusal(streams: &Streams, before: LogOffset, read: &FirstKep
     let more = if has_more { " and others" } else { "" };
     let message = format!(
         "nothing was trimmed: these streams keep records from offset {offset} on by their own retention: {}{more}; \
-        trim before that offset, trim those streams first, or delete their records too with `graven trim --force`",
+        trim before that offset, trim those streams with `graven stream trim`, or delete their records too with `graven trim --force`",
         names.join(", ")
     );
     Some(Failure::refused(ErrorCode::Conflict, message).with("kept_offset", offset.0).into())

@@ -397,13 +397,13 @@ impl Replica {
         Some(Box::new(move || SizeSurvey { streams: streams.under_log_retention().cloned().collect(), ..survey }))
     }
 
-    /// The offset before which the log's `age` deletes records at `time_ms`; `None` if it deletes
-    /// none.
+    /// The offset before which records exceed the log's `age` at `time_ms`; `None` if none does. A
+    /// stream that stops retention now may have been trimmed by then, so stops do not count.
     pub(super) fn aged_before(&self, time_ms: u64) -> Option<LogOffset> {
         let marks = self.features.retention.as_ref().filter(|marks| marks.decides(&self.ctx))?;
         let aged = marks.trim_offset_by_age(self.tables.archive.visible().list(), time_ms)?;
         let first = self.tables.trims.visible().first_offset.max(self.tables.expiry.visible().before);
-        Some(reach(&self.tables, aged).before).filter(|before| *before > first)
+        (aged > first).then_some(aged)
     }
 
     /// What keeps the log's retention from deleting overdue records; `None` unless this node leads.

@@ -7,12 +7,10 @@ use std::path::Path;
 
 use graven_frame::Kind;
 use graven_node::init::cold_copy::{OVER_NEWER_FILES, UNFINISHED_COPY, mixed_copies_advice};
-use graven_node::internals::{
-    NEWEST_SEGMENT_FILE, chains_at_checkpoints, denial_in, find_leftovers, find_lost_segment,
-};
+use graven_node::internals::{NEWEST_SEGMENT_FILE, denial_in, find_leftovers, find_lost_segment, foreign_checkpoints};
 use graven_replica::LogOffset;
 use graven_replica::disk::proven_release::{LogExtent, proven_release};
-use graven_replica::disk::restore::{checkpoint_of_other_history, origin};
+use graven_replica::disk::restore::origin;
 use graven_replica::features::archive::table::FileId;
 use graven_replica::features::replay::ReplayedState;
 use graven_replica::workers::archive::file::is_intact;
@@ -110,8 +108,8 @@ pub(crate) enum Misplaced {
     Foreign,
     /// The log ends before the last entry of the checkpoint.
     Beyond { index: u64, last: u64 },
-    /// The checkpoint ends at entry `index`, and the log has a different entry there.
-    Contradicted { index: u64 },
+    /// The checkpoint was made from another history of this cluster's log.
+    Contradicted,
 }
 
 /// A byte range in a snapshot's file.
@@ -136,8 +134,8 @@ impl std::fmt::Display for Flaw {
                 f,
                 "the log ends at entry {last}, and {file} covers entry {index}: its end was lost, and perhaps a vote"
             ),
-            Flaw::Misplaced { file, why: Misplaced::Contradicted { index } } => {
-                write!(f, "entry {index} of the log is not the one that {file} covers")
+            Flaw::Misplaced { file, why: Misplaced::Contradicted } => {
+                write!(f, "{file} was made from a different log than the segments")
             }
             Flaw::Headless { first } => {
                 write!(f, "the log begins at entry {first}, and the checkpoint of the entries before it is missing")
@@ -186,7 +184,7 @@ impl Flaw {
                 format!("{UNFINISHED_COPY}; otherwise `graven start` fetches what is missing from the other nodes, or says why it cannot; a single node is created again from a backup with `graven restore`")
             }
             Flaw::Misplaced { why: Misplaced::Foreign, file } => format!("move {file} away"),
-            Flaw::Misplaced { why: Misplaced::Contradicted { .. }, .. } | Flaw::Log(OpenError::Mixed { .. }) => {
+            Flaw::Misplaced { why: Misplaced::Contradicted, .. } | Flaw::Log(OpenError::Mixed { .. }) => {
                 mixed_copies_advice()
             }
             Flaw::Misplaced { .. } | Flaw::LostSegment(_) => {
@@ -315,21 +313,18 @@ fn lost_beginning(log: &Inspection, due: u64) -> Option<OpenError> {
     (due < log.base.index).then_some(OpenError::MissingSegment { segment, first_index: due + 1 })
 }
 
-/// Finds a checkpoint that does not belong to `log`, and the reason. `newest` is the one that a
-/// start would use.
-fn misplaced<D: Disk>(disk: &D, log: &Inspection, newest: &Checkpoint) -> Result<Option<(u64, Misplaced)>, OpenError> {
+/// The checkpoints that do not belong to `log`. `newest` is the one that a start would use.
+fn misplaced<D: Disk>(disk: &D, log: &Inspection, newest: &Checkpoint) -> Result<Vec<Flaw>, OpenError> {
+    let flaw = |index, why| Flaw::Misplaced { file: graven_snapshot::name_of(index), why };
     let index = newest.base.index;
     let last = log.tail.index;
     if newest.cluster != log.identity.cluster {
-        return Ok(Some((index, Misplaced::Foreign)));
-    }
-    if index > last {
-        return Ok(Some((index, Misplaced::Beyond { index, last })));
+        return Ok(vec![flaw(index, Misplaced::Foreign)]);
     }
 
-    let chains = chains_at_checkpoints(disk)?;
-    let other = checkpoint_of_other_history(disk, &log.base, |index| chains.get(&index).copied());
-    Ok(other.map(|index| (index, Misplaced::Contradicted { index })))
+    let foreign = foreign_checkpoints(disk, log)?;
+    let beyond = (index > last && !foreign.contains(&index)).then(|| flaw(index, Misplaced::Beyond { index, last }));
+    Ok(foreign.into_iter().map(|index| flaw(index, Misplaced::Contradicted)).chain(beyond).collect())
 }
 
 impl Checked {
@@ -381,11 +376,8 @@ impl Checked {
             return Err(cause.into());
         }
 
-        if is_whole
-            && let Some((log, newest)) = self.log.as_ref().zip(newest)
-            && let Some((index, why)) = misplaced(disk, log, &newest)?
-        {
-            self.flaws.push(Flaw::Misplaced { file: graven_snapshot::name_of(index), why });
+        if is_whole && let Some((log, newest)) = self.log.as_ref().zip(newest) {
+            self.flaws.extend(misplaced(disk, log, &newest)?);
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use graven_node::init::cold_copy::mixed_copies_advice;
-use graven_node::internals::{check_may_cut, find_leftovers, forget_newest_segment};
+use graven_node::internals::{check_may_cut, find_leftovers, foreign_checkpoints, forget_newest_segment};
 use graven_replica::disk::restore::{CUT_CHECKPOINTS, committed_by_checkpoints};
 use graven_wal::inspect::{self, EntryInfo, Inspection, SegmentInfo, SegmentState};
 use graven_wal::leftovers::Leftovers;
@@ -20,7 +20,7 @@ use graven_wal::salvage::{Consent, SalvagePlan, salvage};
 use graven_wal::{Damage, Disk, OpenError, RealDisk};
 use serde_json::{Value, json};
 
-use self::damage::{CheckError, Flaw, check, next_step};
+use self::damage::{CheckError, Flaw, Misplaced, check, next_step};
 use self::read_only::ReadOnlyDisk;
 use crate::Global;
 use crate::context::in_use;
@@ -238,7 +238,20 @@ fn hole_json(hole: &Hole) -> Value {
     })
 }
 
+/// Fails if an undamaged log has checkpoints of another history beside it. Only the operator knows
+/// which of the two counts.
+fn check_one_history(dir: &Path) -> CliResult {
+    let disk = RealDisk::open(dir);
+    let Some(log) = inspect::scan(&disk).ok().filter(|log| log.damage.is_empty()) else { return Ok(()) };
+    let foreign = foreign_checkpoints(&disk, &log).map_err(|error| failure(&error, dir))?;
+
+    let flaw = |index| Flaw::Misplaced { file: graven_snapshot::name_of(index), why: Misplaced::Contradicted };
+    let flaws: Vec<Flaw> = foreign.into_iter().map(flaw).collect();
+    if flaws.is_empty() { Ok(()) } else { Err(with_flaws(&flaws, dir)) }
+}
+
 fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
+    check_one_history(dir)?;
     let plan = find_leftovers(&RealDisk::open(dir)).and_then(|leftovers| {
         note_leftovers(leftovers, global);
         check_may_cut(&leftovers.hide(RealDisk::open(dir)))?;

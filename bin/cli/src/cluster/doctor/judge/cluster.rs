@@ -226,7 +226,7 @@ fn paused_deletions(paused: &PausedDeletions, found: &mut Findings) {
 
     let until = UnixTime(i64::try_from(until_ms / 1000).unwrap_or(i64::MAX));
     let what =
-        format!("the pause after the restore ends at {until}, and retention then deletes {}", losses.join(", and "));
+        format!("the pause after the restore ends at {until}, and retention can then delete {}", losses.join(", and "));
     let advice = "read or back up the records that you need, or keep them with `graven stream set NAME --keep forever \
         --ttl never`; for the log's records, raise retention.age";
     found.add(Level::Warning, "deletions_paused", None, what, advice);
