@@ -202,6 +202,7 @@ fn damage_is_found_in_every_file_of_a_stopped_node() {
     let newest = graven_snapshot::stored(&disk).expect("a list").pop().expect("a checkpoint");
     let mut other = graven_snapshot::load(&disk, newest).expect("whole");
     other.base.index = 1 << 40;
+    other.base.timestamp_ms += 3_600_000;
     for (cluster, words) in [(other.cluster, "its end was lost"), (!other.cluster, "another cluster")] {
         other.cluster = cluster;
         graven_snapshot::save(&disk, &other).expect("room");

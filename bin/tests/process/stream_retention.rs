@@ -38,12 +38,12 @@ fn a_trim_of_the_log_takes_what_streams_keep_only_by_force() {
     let refusal = trim("20").expect(4).error();
     let message = refusal["message"].as_str().expect("a message");
     assert!(message.contains(r#""jobs", "ledger""#) && message.contains("--force"), "{message}");
-    assert_eq!(refusal["kept_offset"], 10);
+    assert_eq!(refusal["details"]["kept_offset"], 10);
 
     // Records that a stream's own rule has given up do not count, also within an append.
     dev.run(&["cursor", "set", "worker", "5", "--stream", "jobs"]).expect(0);
     dev.run(&["stream", "trim", "ledger/1", "--before", "2"]).expect(0);
-    assert_eq!(trim("18").expect(4).error()["kept_offset"], 17);
+    assert_eq!(trim("18").expect(4).error()["details"]["kept_offset"], 17);
     trim("17").expect(0);
     assert_eq!(dev.run(&["read", "--stream", "ledger/1"]).expect(0).text(), numbers(2, 5));
 

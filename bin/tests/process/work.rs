@@ -312,7 +312,7 @@ fn handled_records_are_freed_and_trimmed_ones_are_reported() {
         dev.run(&["cursor", "advance", cursor, offset, "--stream", "orders"]).expect(0);
     }
     dev.run(&["stream", "trim", "orders", "--before", "2"]).expect(0);
-    dev.run(&["trim", "--before", "4"]).expect(0);
+    dev.run(&["trim", "--force", "--before", "4"]).expect(0);
     let _running = worker(&dev, dir.path(), &[], "cat >> done");
     wait_for_offset(&dev, 10);
     assert_eq!(handled(dir.path()), [4, 5, 6, 7, 8, 9]);
