@@ -98,6 +98,8 @@ mod names;
 #[cfg(all(feature = "all-tests", target_os = "linux"))]
 mod open_flags;
 #[cfg(feature = "all-tests")]
+mod other_users;
+#[cfg(feature = "all-tests")]
 mod outside;
 #[cfg(feature = "all-tests")]
 mod overtaken;

@@ -622,6 +622,8 @@ mod tests {
             while wal.append(&[record_after(&wal.tail())]).is_ok() {}
             wal.sync().expect("no fault");
             let before = wal.last_index();
+            // Space for the checkpoint, but not for a segment.
+            disk.full(Some(disk.used_bytes() + (16 << 10)));
 
             let mut queue = jobs([FileOp::Install(checkpoint(900, 100))]);
             let frames = vec![record_after(&wal.tail())];

@@ -5,6 +5,7 @@ use graven_protocol::stream_retention::PausedDeletions;
 use super::*;
 use crate::features::streams::front::Mark;
 use crate::histories::{ColdCopy, RESTORE_MARK_MS};
+use crate::offsets::{LogOffset, LogPosition};
 
 const HOUR_MS: u64 = DAY_MS / 24;
 
@@ -13,12 +14,15 @@ impl Cluster {
     /// records of `orders` become too old, and the stream `sale` expires.
     fn overdue_after(histories: usize) -> Cluster {
         let mut cluster = Cluster::new(Keep::For(Duration::from_millis(9 * HOUR_MS)));
+        // The ids of new streams are derived from the second of the restore.
+        cluster.node.pass(1000);
         let mut sale = NewStream { name: "sale".to_owned(), ..NewStream::default() };
         sale.attributes.expires_ms = Some(cluster.node.now.wall_ms + 9 * HOUR_MS);
         cluster.submit(StreamCommand::Create(sale));
 
         // Stands in for the leader's first look at the stream's oldest record.
-        let mark = Mark { timestamp_ms: cluster.node.now.wall_ms, ..Mark::default() };
+        let place = LogPosition::of(LogOffset::ZERO);
+        let mark = Mark { place, timestamp_ms: cluster.node.now.wall_ms, ..Mark::default() };
         let retention = cluster.node.replica.streams().get(1).expect("orders").retention();
         let trim = PlannedTrim { id: 1, retention, read: StreamOffset::ZERO, mark, needs_sample: false };
         cluster.submit(PlannedTrims(vec![trim]));
