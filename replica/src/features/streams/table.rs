@@ -17,6 +17,7 @@ mod dropped;
 mod hidden;
 mod kept;
 mod outage;
+mod paused;
 mod routing;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -45,7 +46,7 @@ use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::effect::Rejection;
 pub use crate::effect::values::StreamRefusal;
 use crate::features::idle_time::parts::OutagePart;
-use crate::features::retention::pause::{Pause, Rule, SetRules};
+use crate::features::retention::pause::SetRules;
 use crate::features::work::table::outage_ms;
 use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
@@ -445,18 +446,6 @@ impl Streams {
     /// Ids of the streams that have expired by `now_ms`, at most [`ENDED_AT_ONCE`].
     pub(crate) fn ended(&self, now_ms: u64) -> Vec<u64> {
         self.ending_by(now_ms).take(ENDED_AT_ONCE).map(|stream| stream.info.id).collect()
-    }
-
-    /// Like [`Streams::ended`], but without the streams whose expiry is suspended. Takes time
-    /// linear in the number of those.
-    pub(crate) fn ended_despite(&self, pause: &Pause, now_ms: u64) -> Vec<u64> {
-        let ended = self.summary.ending.iter().take_while(|(end, _)| *end <= now_ms).map(|(_, id)| *id);
-        ended.filter(|id| !pause.suspends(*id, Rule::Expiry)).take(ENDED_AT_ONCE).collect()
-    }
-
-    /// The earliest expiry time of any stream that is later than `after_ms`.
-    pub(crate) fn next_end_after(&self, after_ms: u64) -> Option<u64> {
-        self.summary.ending.range_from(&(after_ms.saturating_add(1), 0)).next().map(|(end, _)| *end)
     }
 
     /// The streams that expire by `now_ms`, soonest first, including uncommitted changes.
