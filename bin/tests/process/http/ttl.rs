@@ -19,7 +19,9 @@ const USED: [&str; 9] = ["native", "topic", "part", "events", "durable", "polled
 fn fetch(dev: &Dev, topic: &str) {
     // API 1, version 4, correlation id 0, no client id, no replica.
     let mut request = vec![0, 1, 0, 4, 0, 0, 0, 0, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF];
-    let (wait_ms, min_bytes, max_bytes) = (1000, 1, 1000);
+    let wait_ms = 1000;
+    let min_bytes = 1;
+    let max_bytes = 1000;
     for number in [wait_ms, min_bytes, max_bytes] {
         request.put_u32(number);
     }

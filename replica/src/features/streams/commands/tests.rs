@@ -12,7 +12,8 @@ fn the_last_quarter_of_the_streams_is_left_for_other_callers() {
     };
     let body = Body::from_chunks(vec![encode_commands(&Vec::from_iter((0..STREAMS_MAX / 4 * 3).map(create))).into()]);
     let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
-    let (crc, mut streams) = (body.crc(), Streams::default());
+    let crc = body.crc();
+    let mut streams = Streams::default();
     streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
     let validate = |by: &Submitter| Validator::new(&streams).validate(by, &create(STREAMS_MAX));
     let refused = format!("{:?}", validate(&greedy));
