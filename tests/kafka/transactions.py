@@ -248,7 +248,6 @@ def check_transactions(test: Test) -> None:
     verify_offsets_and_ends(test, producer)
     verify_delayed_requests(test, producer)
     verify_timeout(test, topic)
-    verify_time_to_live(test, wire.create(test, f"{topic}-expiring"))
 
     equal([producer.begin(), producer.produce(b"d")], [0, (0, 3)], "a transaction before an election")
     verify_reports(test)
@@ -262,4 +261,5 @@ def check_transactions(test: Test) -> None:
     require(is_closed(lambda: producer.end(True)), "a connection from before the election has ended a transaction")
     producer.connection = wire.leader(test, topic)
     equal([producer.end(True), stored(test, topic)], [0, list("abcde")], "the commit at the new leader")
+    verify_time_to_live(test, wire.create(test, f"{topic}-expiring"))
     verify_large_commit(test, wire.create(test, f"{topic}-large"))
