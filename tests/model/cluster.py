@@ -95,7 +95,10 @@ class Cluster:
         require(done.returncode == 0, Rule.ACCEPTED, f"graven {arguments[0]}: {done.stderr.decode()}")
 
     def start_all(self) -> None:
-        for node in sorted(set(NODES) - set(self.running)):
+        self.start(*NODES)
+
+    def start(self, *nodes: str) -> None:
+        for node in sorted(set(nodes) - set(self.running)):
             self.epoch += 1
             # With `setpriv`, the node ends even if this process is killed.
             command = ["setpriv", "--pdeathsig", "KILL", str(self.program), "start", "--config"]

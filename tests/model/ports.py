@@ -187,11 +187,15 @@ class Ports:
             self.connections.clear()
 
     def connection(self, port: Port, caller: Caller, node: str) -> Any:
-        """Takes a connection out of the pool, or opens one. The admin has a certificate, the others tokens."""
+        """Takes a connection out of the pool, or opens one."""
         self.forget_stale()
         connection, used = self.connections.pop((port, caller, node), (None, 0.0))
         if connection and time.monotonic() < used + IDLE_S:
             return connection
+        return self.connect(port, caller, node)
+
+    def connect(self, port: Port, caller: Caller, node: str) -> Any:
+        """Opens a connection. The admin has a certificate, the others tokens."""
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.load_verify_locations(self.cluster.dir / "ca.crt")
         if caller is ADMIN:

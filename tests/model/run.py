@@ -38,6 +38,7 @@ from consumers import disks, rounds
 from consumers.phases import PHASES, WITH_SOUND_DISKS
 from languages import Installation
 from rules import Violation
+from whole import scenes
 from world import EVENTS, Action, World
 
 # Plays until a deadline.
@@ -56,6 +57,7 @@ EPISODES: dict[str, Part] = {
     "sequences": sequences.play,
     "reads": read_options.play,
     "rights": rights.play,
+    "whole": scenes.play,
 }
 PARTS = (*EPISODES, "readers", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
@@ -233,7 +235,9 @@ def run(options: argparse.Namespace) -> int:
         for part in parts:
             plan = Plan(seed, part, has_bucket, deadline, installation, tables, phases)
             if part in EPISODES:
-                end = min(deadline, time.monotonic() + options.seconds / 60)
+                # Each scene of "whole" has another event, so a run of only that part plays them all.
+                share = 1 if options.part == "whole" else 60
+                end = min(deadline, time.monotonic() + options.seconds / share)
                 plan = replace(plan, has_bucket=bool(options.bucket), deadline=end)
             elif part == "readers":
                 plan = replace(plan, has_bucket=False, deadline=min(deadline, time.monotonic() + readers_s))
