@@ -68,12 +68,13 @@ def check_records(test):
         for index, stream in enumerate((topic, f"{topic}/1")):
             plain = [(offset, value or b"") for offset, value in enumerate(expected)]
             equal(
-                payloads(cluster.graven("read", "--stream", stream, "--format", "json")),
+                payloads(cluster.graven("read", "--topic", topic, "--partition", str(index), "--format", "json")),
                 plain,
                 f"graven read of {stream}",
             )
             for node, address in zip(NODES, test.bootstrap.split(",")):
-                equal(payloads(http(node, f"log?stream={stream}")), plain, f"HTTP read of {stream} at {node}")
+                lines = http(node, f"log?topic={topic}&partition={index}")
+                equal(payloads(lines), plain, f"HTTP read of {stream} at {node}")
                 found = fetched(address, index)
                 equal([(r.offset, r.value) for r in found], list(enumerate(expected)), f"Fetch at {node}")
                 for offset, record in enumerate(records):

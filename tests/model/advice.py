@@ -146,7 +146,7 @@ def write_bystanders(world: World) -> dict[str, int]:
 
 
 def count_records(world: World, topic: str) -> int:
-    return int(must(world, "read", f"--stream=shop/{topic}", "--linearizable", "--format=none").json()["records"])
+    return int(must(world, "read", f"--stream=shop/{topic}", "--format=none").json()["records"])
 
 
 def fill(world: World, topic: str) -> None:

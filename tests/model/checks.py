@@ -63,17 +63,17 @@ def check_tail(stream: Stream, start: int | None, records: Sequence[Seen]) -> No
         check_record(stream, record)
 
 
-def read_lines(world: World, port: Port, caller: Caller, name: str, start: str, *may_refuse: str) -> Reply:
+def read_lines(world: World, port: Port, caller: Caller, stream: Stream, start: str, *may_refuse: str) -> Reply:
     """Reads a stream as JSON. `start` is `from=..` or `after=..`."""
     if port is Port.CLI:
-        command = ("read", "--stream", name, f"--{start}", "--linearizable", "--format=json")
+        command = ("read", *stream.selection.options, f"--{start}", "--format=json")
         return world.read(lambda: world.cli(caller, *command), may_refuse)
-    return world.read_log(caller, [f"stream={name}", start], may_refuse)
+    return world.read_log(caller, [*stream.selection.parameters, start], may_refuse)
 
 
 def read_json(world: World, port: Port, caller: Caller, stream: Stream, start: int | None) -> list[Seen] | None:
     """Returns `None` if the reader is told of a trim."""
-    reply = read_lines(world, port, caller, stream.name, f"from={'start' if start is None else start}", "trimmed")
+    reply = read_lines(world, port, caller, stream, f"from={'start' if start is None else start}", "trimmed")
     if not reply.is_done or any("trimmed" in line for line in reply.lines()):
         return None
     return [seen_in(line) for line in reply.lines()]
@@ -132,7 +132,7 @@ def read_stream(world: World) -> None:
         topics = wire.one(stream.topic.name, stream.index, offset=stream.first)
         reply = world.read(lambda: world.kafka(caller, "Fetch", topics=topics), ["forbidden"])
     else:
-        reply = read_lines(world, port, caller, stream.name, "from=start", "forbidden")
+        reply = read_lines(world, port, caller, stream, "from=start", "forbidden")
     require(not reply.is_done, Rule.RIGHTS, f"{caller.name} has read {stream.name}")
 
 

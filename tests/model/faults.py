@@ -63,7 +63,7 @@ def lose_majority(world: World) -> None:
     world.log(f"kill all but {survivor}")
     world.cluster.kill(*(node for node in NODES if node != survivor))
     for _ in patiently(Rule.LOCAL_READ, f"{survivor} to serve {stream.name}"):
-        reply = world.cli(ADMIN, "read", "--stream", stream.name, "--node", survivor, "--format=json", "--timeout=2s")
+        reply = world.cli(ADMIN, "read", *stream.selection.options, "--node", survivor, "--format=json", "--timeout=2s")
         if reply.is_done:
             world.allow_removals()
             check_tail(stream, None, [seen_in(line) for line in reply.lines()])

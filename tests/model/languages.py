@@ -105,11 +105,13 @@ class Languages:
             option, _, value = parameter.partition("=")
             options["start" if option == "from" else option] = True if value == "true" else value
 
+        names = [name, int(str(options.pop("partition")))] if "partition" in options else [name]
+
         def read_all() -> bytes:
             lines = []
             with self.client(kind, caller) as client:
                 try:
-                    for line in getattr(client, selection)(name).read(**options).lines():
+                    for line in getattr(client, selection)(*names).read(**options).lines():
                         lines.append(line)
                 except remote.ClientError as error:
                     # The client raises this error for a line of the response.

@@ -119,6 +119,36 @@ class Cursor:
         self.offset, self.acked, self.maybe_acked, self.holds = offset, set(), set(), {}
 
 
+@dataclass(frozen=True)
+class Selection:
+    """How a read, a cursor or a queue names one stream."""
+
+    name: str
+    # Whether `name` is also the name of a topic with several partitions.
+    is_topic: bool
+
+    @property
+    def parameters(self) -> list[str]:
+        return [f"topic={self.name}", "partition=0"] if self.is_topic else [f"stream={self.name}"]
+
+    @property
+    def query(self) -> str:
+        return "&".join(self.parameters)
+
+    @property
+    def options(self) -> list[str]:
+        return [f"--{parameter}" for parameter in self.parameters]
+
+    @property
+    def trim_arguments(self) -> list[str]:
+        return [self.name, "--partition=0"] if self.is_topic else [self.name]
+
+    def durable_path(self, *parameters: str) -> str:
+        """The path of a read in the protocol of Durable Streams."""
+        query = "&".join([*parameters, *self.parameters[1:]])
+        return f"/v1/stream/{self.name}?{query}".removesuffix("?")
+
+
 @dataclass(eq=False)
 class Stream:
     """A partition of a topic, or a stream without partitions."""
@@ -138,6 +168,10 @@ class Stream:
     @property
     def name(self) -> str:
         return f"{self.topic.name}/{self.index}" if self.index else self.topic.name
+
+    @property
+    def selection(self) -> Selection:
+        return Selection(self.name, self.index == 0 and len(self.topic.partitions) > 1)
 
     @property
     def end(self) -> int:

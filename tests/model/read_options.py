@@ -13,7 +13,7 @@ from functools import partial
 
 from cluster import NODES, SEGMENT_BYTES
 from limits import accept
-from model import ADMIN
+from model import ADMIN, Selection
 from ports import Reply
 from read_ways import Options, Result, by_client, by_command, by_cut_command, by_events, by_lines
 from rules import Rule, equal, patiently, require
@@ -42,8 +42,9 @@ SOURCES: list[Options] = [
     {},
     {},
     {"prefix": "app."},
-    {"topic": TOPIC, "partition": "1"},
-    *({selection: name} for selection in ("stream", "topic") for name in (TOPIC, TABLE, LARGE)),
+    {"topic": TOPIC},
+    *({"topic": TOPIC, "partition": number} for number in "01"),
+    *({selection: name} for selection in ("stream", "topic") for name in (TABLE, LARGE)),
 ]
 
 
@@ -65,7 +66,7 @@ class Written:
 
     def belongs_to(self, source: Options) -> bool:
         if "partition" in source:
-            return self.stream == f"{source['topic']}/{source['partition']}"
+            return self.stream == f"{source['topic']}/{source['partition']}".removesuffix("/0")
         if "stream" in source:
             return self.stream == source["stream"]
         return self.stream.startswith(source.get("topic") or source.get("prefix", ""))
@@ -159,7 +160,7 @@ class History:
 
     def trim_stream(self, name: str, before: int) -> None:
         gone = [record for record in self.of({"stream": name}) if record.offset < before]
-        self.trim(name, gone, "stream", "trim", name, f"--before={before}")
+        self.trim(name, gone, "stream", "trim", *Selection(name, name == TOPIC).trim_arguments, f"--before={before}")
 
     def trim_log(self, before: int) -> None:
         gone = [record for record in self.records if record.log_offset < before]
@@ -251,14 +252,16 @@ class Read:
                 if is_single(self.source):
                     self.keep(lambda kept: kept.place(self.source) >= end - count)
             case "time":
-                since = record.timestamp + self.random.choice((0, 1))
+                # The part "whole" has the times that a trim has passed.
+                since = max([record.timestamp + self.random.choice((0, 1)), *(it.timestamp + 1 for it in edge)])
                 self.options["from"] = at(since)
                 self.keep(lambda kept: kept.timestamp >= since)
 
         if self.random.random() < 0.25:
             self.options["skip_trimmed"] = "true"
             self.missed = []
-        if self.random.random() < 0.25:
+        # The option is accepted, and changes nothing.
+        if self.random.random() < 0.1:
             self.options["strict"] = "true"
 
     def resume_at(self, start: int) -> None:
@@ -319,7 +322,7 @@ def read_at_rest(history: History) -> None:
     read = Read(history, random.choice(SOURCES))
     read.draw_start()
     read.check(by_lines)
-    if languages.kinds and "partition" not in read.source:
+    if languages.kinds:
         follow_for = languages.random.choice((None, len(read.records) or None))
         read.check(
             by_client, languages.random.choice(languages.kinds), (len(read.records) + 1) * RECORD_BYTES, follow_for
@@ -343,7 +346,7 @@ def read_at_rest(history: History) -> None:
 def read_future(history: History) -> None:
     """Follows a period that has not begun yet. No record comes after its end to close the read."""
     world = history.world
-    source = history.random.choice(({}, {"stream": TOPIC}, {"topic": TOPIC}, {"prefix": "app."}))
+    source = history.random.choice(({}, {"topic": TOPIC, "partition": "0"}, {"topic": TOPIC}, {"prefix": "app."}))
     since = int(time.time() * 1000) + 1500
     until = since + 2000
     options = {**source, "from": at(since), "until": at(until)}
@@ -366,9 +369,9 @@ def read_busy_tail(history: History) -> None:
     history.append(TOPIC, 2)
 
     def read_tails() -> None:
-        for selection in ("stream", "topic", "prefix"):
+        for source in ({"topic": TOPIC, "partition": "0"}, {"topic": TOPIC}, {"prefix": TOPIC}):
             for way in (by_command, by_lines, by_lines):
-                options = {selection: TOPIC, "from": "-2"}
+                options = {**source, "from": "-2"}
                 got = Result.of(world.read(partial(way, world, options)), options)
                 require(len(got.offsets) == 2, Rule.OPTIONS, f"{way.__name__} with {options} gives {got}")
 

@@ -56,7 +56,7 @@ def by_lines(world: World, options: Options) -> Reply:
 
 def command_of(options: Options) -> list[str]:
     flags = [f"--{name.replace('_', '-')}={value}".removesuffix("=true") for name, value in options.items()]
-    return ["read", "--linearizable", *flags]
+    return ["read", *flags]
 
 
 def by_command(world: World, options: Options, *more: str) -> Reply:
@@ -128,7 +128,8 @@ def by_client(world: World, options: Options, kind: str, cut_within: int, follow
 
     def read(client: Any) -> bytes:
         selection = next((name for name in ("stream", "topic", "prefix") if name in options), None)
-        source = getattr(client, selection)(options[selection]) if selection else client.log()
+        partition = [int(options["partition"])] if "partition" in options else []
+        source = getattr(client, selection)(options[selection], *partition) if selection else client.log()
         reader = source.read(follow=follow_for is not None, **arguments)
         lines = list(itertools.islice(reader.lines(), follow_for))
         reader.leave_loop()

@@ -39,18 +39,23 @@ class Reader(ABC):
     def __init__(self, world: World, topic: str, selection: str, node: str | None) -> None:
         self.world = world
         self.topic = topic
-        # "stream", which is partition 0, "topic" or "prefix".
+        # "partition", which is partition 0, "topic" or "prefix".
         self.selection = selection
         self.node = node
         self.table: Table = {}
         self.position = 0
-        # The code of the error that ended the read. A warning about tombstones counts as `conflict`.
+        # The code of the error that ended the read.
         self.error: str | None = None
         self.is_done = False
         self.changes = self.connect()
 
     def __str__(self) -> str:
         return f"{type(self).__name__} of {self.selection} {self.topic} at {self.node or 'any node'}"
+
+    def parameters(self) -> list[str]:
+        is_partition = self.selection == "partition"
+        source = [f"topic={self.topic}", "partition=0"] if is_partition else [f"{self.selection}={self.topic}"]
+        return [*source, f"from={self.position or 'start'}"]
 
     @abstractmethod
     def connect(self) -> Generator[Change, None, None]:
@@ -75,7 +80,7 @@ class Reader(ABC):
 
     def on_line(self, line: Any) -> Change:
         require("trimmed" not in line, Rule.RESUMES, f"{self} takes compaction for a loss: {line}")
-        offset = line["offset" if self.selection == "stream" else "log_offset"]
+        offset = line["offset" if self.selection == "partition" else "log_offset"]
         require(offset >= self.position, Rule.SAME, f"{self} repeats offset {offset}")
         self.position = offset + 1
         text = line["text"] if "text" in line else base64.b64decode(line.get("base64", ""))
@@ -94,7 +99,7 @@ class CommandReader(Reader):
     def connect(self) -> Generator[Change, None, None]:
         cluster = self.world.cluster
         command = [str(cluster.program), "--json", "--client", str(cluster.dir / "client.toml"), "read"]
-        command += [f"--{self.selection}={self.topic}", f"--from={self.position or 'start'}", "--linearizable"]
+        command += [f"--{parameter}" for parameter in self.parameters()]
         command += [f"--node={self.node}"] if self.node else []
 
         with (
@@ -110,8 +115,6 @@ class CommandReader(Reader):
                 process.kill()
                 stderr.seek(0)
                 notes = stderr.read()
-                if b"deletions may be missing" in notes:
-                    self.error = "conflict"
 
         if process.returncode:
             self.on_failure(failure(notes))
@@ -127,7 +130,7 @@ class HttpReader(Reader):
             try:
                 # A fixed size keeps the kernel from buffering the whole response.
                 connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 256 << 10)
-                connection.request("GET", f"/v1/log?{self.selection}={self.topic}&from={self.position or 'start'}")
+                connection.request("GET", f"/v1/log?{'&'.join(self.parameters())}")
                 yield from self.receive(connection.getresponse())
             finally:
                 connection.close()
@@ -138,8 +141,6 @@ class HttpReader(Reader):
         if response.status != 200:
             self.on_failure(failure(response.read()))
             return
-        if self.position and response.getheader("graven-tombstones-end"):
-            self.error = "conflict"
 
         # Unlike `readline`, `read` raises an error if the body is cut.
         rest = b""
@@ -162,7 +163,9 @@ class ClientReader(Reader):
 
     def connect(self) -> Generator[Change, None, None]:
         with self.world.languages.client(self.kind, ADMIN, self.node) as client:
-            records = getattr(client, self.selection)(self.topic).read(start=self.position or "start", strict=True)
+            is_partition = self.selection == "partition"
+            source = client.topic(self.topic, 0) if is_partition else getattr(client, self.selection)(self.topic)
+            records = source.read(start=self.position or "start")
             try:
                 for line in records.lines():
                     yield self.on_line(json.loads(line))

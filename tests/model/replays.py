@@ -24,6 +24,7 @@ LATE_KEYS = tuple("uvwxyz")
 # Large records that fill the buffers between a node and its reader.
 BALLAST_RECORDS = 280
 BALLAST_BYTES = 50_000
+SELECTIONS = ("partition", "topic", "prefix")
 
 
 class Episode:
@@ -152,13 +153,13 @@ class Episode:
     def start_readers(self, node: str | None, count: int = 4) -> None:
         readers: list[Reader] = []
         for kind in itertools.islice(itertools.cycle((CommandReader, HttpReader)), count):
-            selection = self.random.choice(("stream", "topic", "prefix"))
+            selection = self.random.choice(SELECTIONS)
             readers.append(kind(self.world, self.topic, selection, node or self.random.choice((None, None, *NODES))))
         for _ in range(count // 2 + 1 if self.world.languages.kinds else 0):
-            selection = self.world.languages.random.choice(("stream", "topic", "prefix"))
+            selection = self.world.languages.random.choice(SELECTIONS)
             readers.append(ClientReader(self.world, self.topic, selection, node))
         if not self.tombstones_expire and not self.readers:
-            readers.append(KafkaReader(self.world, self.topic, "stream", None))
+            readers.append(KafkaReader(self.world, self.topic, "partition", None))
 
         for reader in readers:
             self.readers[reader] = len(self.history)
@@ -187,7 +188,7 @@ class Episode:
         table: Table = {}
         differences = []
         for length, (partition, change) in enumerate(self.history, 1):
-            if partition == 0 or reader.selection != "stream":
+            if partition == 0 or reader.selection != "partition":
                 change.apply(table)
             if length >= began:
                 differences.append(sorted(table.items() ^ reader.table.items()))

@@ -12,7 +12,7 @@ from functools import partial
 
 from cluster import NODES
 from limits import accept, settle
-from model import ADMIN, Caller
+from model import ADMIN, Caller, Selection
 from ports import Reply, wire
 from rights_model import FAILED, Row, Streams, has_write_role, names, partition_name
 from rules import Rule, equal, patiently, require
@@ -107,6 +107,9 @@ class Episode:
         topic = (self.streams[name].topic or name) if name in self.streams else ""
         return (topic, int(name.removeprefix(topic).lstrip("/") or 0)) if topic in self.topics else None
 
+    def selection(self, name: str) -> Selection:
+        return Selection(name, name in self.streams and self.streams[name].partitions > 1)
+
     def new_payload(self) -> str:
         return f"secret-{next(self.world.serials)}-"
 
@@ -179,7 +182,8 @@ class Episode:
     def configure(self, caller: Caller, name: str) -> None:
         """Makes a request that could delete records, but deletes none."""
         if name in self.streams and not self.streams[name].topic:
-            words = self.random.choice((["trim", name, "--before=0"], ["set", name, "--keep=forever"]))
+            trim = ["trim", *self.selection(name).trim_arguments, "--before=0"]
+            words = self.random.choice((trim, ["set", name, "--keep=forever"]))
             reply = settle(self.world, partial(self.world.cli, caller, "stream", *words))
             self.judge(reply, self.streams.may_write(caller, name))
 
@@ -188,11 +192,12 @@ class Episode:
         if name not in self.streams or not self.streams[name].payloads or name.endswith(FAILED):
             return
         queue = f"queue-{next(self.world.serials)}"
-        reply = settle(self.world, partial(self.world.http, caller, f"POST /v1/work/{queue}?stream={name}&max=1"))
+        selection = self.selection(name)
+        reply = settle(self.world, partial(self.world.http, caller, f"POST /v1/work/{queue}?{selection.query}&max=1"))
         if not self.judge(reply, self.streams.may_write(caller, name)):
             return
 
-        accept(self.world, partial(self.world.cli, ADMIN, "cursor", "skip", queue, 0, f"--stream={name}"))
+        accept(self.world, partial(self.world.cli, ADMIN, "cursor", "skip", queue, 0, *selection.options))
         if self.streams.takes_dead_letters(name, caller):
             letters = self.streams.setdefault(name + FAILED, Row(self.streams[name].creator))
             letters.payloads.append(self.streams[name].payloads[0])
@@ -201,20 +206,23 @@ class Episode:
             for _ in patiently(Rule.DEAD_LETTER, f"a dead letter of {name}"):
                 if self.ends(ADMIN).get(name + FAILED) == len(letters.payloads):
                     break
-        accept(self.world, partial(self.world.cli, ADMIN, "cursor", "drop", queue, f"--stream={name}"))
+        accept(self.world, partial(self.world.cli, ADMIN, "cursor", "drop", queue, *selection.options))
 
     def read(self, caller: Caller, name: str) -> None:
         cli, http = partial(self.world.cli, caller), partial(self.world.http, caller)
         is_allowed = self.streams.may_read(caller, name)
+        selection = self.selection(name)
         if self.random.random() < 0.3:
-            describe = [f"GET /v1/streams/{name}", f"GET /v1/cursors?stream={name}", f"GET /v1/groups?topic={name}"]
+            describe = [f"GET /v1/streams/{name}", f"GET /v1/cursors?{selection.query}", f"GET /v1/groups?topic={name}"]
             reply = self.send([partial(cli, "stream", "info", name)], [partial(http, it) for it in describe])
             if reply.code != "not_found" or not self.is_gone(name):
                 self.judge(reply, is_allowed, name in self.streams)
             return
 
-        commands: list[Send] = [partial(cli, "read", f"--stream={name}", "--linearizable")]
-        others: list[Send] = [partial(http, f"GET /v1/log?stream={name}"), partial(http, f"GET /v1/stream/{name}")]
+        commands: list[Send] = [partial(cli, "read", *selection.options)]
+        others: list[Send] = [
+            partial(http, f"GET {path}") for path in (f"/v1/log?{selection.query}", selection.durable_path())
+        ]
         if (place := self.in_kafka(name)) and is_allowed == names(caller, place[0], writes=False):
             others.append(partial(self.world.kafka, caller, "Fetch", topics=wire.one(*place, offset=0), wait=0))
         reply = self.send(commands, others)
@@ -231,12 +239,13 @@ class Episode:
 
     def use_cursor(self, caller: Caller, name: str) -> None:
         cursor = self.random.choice(CURSORS)
+        selection = self.selection(name)
         http = partial(self.world.http, caller)
-        others: list[Send] = [partial(http, f"POST /v1/cursors/{cursor}?stream={name}&from=start")]
+        others: list[Send] = [partial(http, f"POST /v1/cursors/{cursor}?{selection.query}&from=start")]
         if has_write_role(caller):
             line = json.dumps({"cursor": cursor, "stream": name, "offset": 0})
             others.append(partial(http, "POST /v1/transactions", line.encode()))
-        command = partial(self.world.cli, caller, "read", f"--stream={name}", f"--cursor={cursor}", "--until=0")
+        command = partial(self.world.cli, caller, "read", *selection.options, f"--cursor={cursor}", "--until=0")
         reply = self.send([command], others)
 
         # A caller that may read a missing stream can learn that it is missing.
@@ -261,7 +270,7 @@ class Episode:
         reached = {name: row for name, row in self.streams.items() if self.streams.may_read(caller, name)}
         equal(self.ends(caller), ends_of(reached), Rule.RIGHTS, f"the streams that {caller.name} sees")
 
-        command = partial(cli, "read", f"--prefix={self.prefix}", "--linearizable")
+        command = partial(cli, "read", f"--prefix={self.prefix}")
         reply = self.send([command], [partial(http, f"GET /v1/log?prefix={self.prefix}")])
         self.judge(reply, is_allowed=True)
         expected = {payload for row in reached.values() for payload in row.payloads}

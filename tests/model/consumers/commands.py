@@ -22,7 +22,6 @@ class Command(Consumer):
         super().__init__(findings, source, random)
         self.is_json = random.random() < 0.5
         self.process: subprocess.Popen[str] | None = None
-        self.has_found_no_leader = False
 
     def stop(self) -> None:
         super().stop()
@@ -75,7 +74,6 @@ class Command(Consumer):
             if self.skips_trimmed:
                 self.on_trimmed(int(match[1]))
         else:
-            self.has_found_no_leader |= "no leader answers" in note
             self.report(Rule.STEADY, note, unless=tuple(Disturbance))
 
 
@@ -109,11 +107,7 @@ class SingleRead(Command):
     def read(self) -> None:
         end = self.source.acknowledged()
         reply = self.execute(timeout_s=SINGLE_READ_S)
-        if self.has_found_no_leader and not reply.is_transient:
-            if self.next < end:
-                problem = f"finds no leader, and ends at entry {self.next} of {end}: {reply}"
-                self.report(Rule.WHOLE, problem, unless=(Disturbance.ELECTION, Disturbance.STALL))
-        elif reply.is_done:
+        if reply.is_done:
             self.on_end(end)
         else:
             self.on_failure(reply)

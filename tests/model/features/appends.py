@@ -37,7 +37,7 @@ def expectation(caller: Caller, stream: Stream) -> Expect:
 
 def has_grown(world: World, stream: Stream) -> bool:
     # Unlike a description, this request never needs the bucket.
-    position = world.get(f"/v1/stream/{stream.name}?offset=now").headers["stream-next-offset"]
+    position = world.get(stream.selection.durable_path("offset=now")).headers["stream-next-offset"]
     return int(position.split("_")[0]) > stream.end
 
 

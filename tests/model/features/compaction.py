@@ -48,7 +48,7 @@ def append_compacted(world: World) -> None:
 def read(world: World, port: Port, end: int) -> dict[int, bytes | None]:
     """The value at each offset that a replay returns; `None` for a tombstone."""
     if port is not Port.KAFKA:
-        command = ("read", "--stream", COMPACTED, "--linearizable", "--format=json")
+        command = ("read", "--stream", COMPACTED, "--format=json")
         path = f"/v1/log?stream={COMPACTED}"
         lines = (world.read(lambda: world.cli(ADMIN, *command)) if port is Port.CLI else world.get(path)).lines()
         return {line["offset"]: None if line.get("null") else line["text"].encode() for line in lines}

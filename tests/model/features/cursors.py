@@ -8,10 +8,10 @@ from world import Expect, World, audit, request
 
 def offset_of(world: World, stream: Stream, name: str, port: Port = Port.HTTP) -> int | None:
     if port is Port.CLI:
-        command = ("cursor", "get", name, "--stream", stream.name)
+        command = ("cursor", "get", name, *stream.selection.options)
         reply = world.read(lambda: world.cli(ADMIN, *command), ["not_found", "out_of_range"])
     else:
-        reply = world.get(f"/v1/cursors/{name}?stream={stream.name}", ["not_found"])
+        reply = world.get(f"/v1/cursors/{name}?{stream.selection.query}", ["not_found"])
     return int(reply.json()["offset"]) if reply.is_done else None
 
 
@@ -43,8 +43,8 @@ def advance_cursor(world: World) -> None:
 
     def send() -> Reply:
         if port is Port.CLI:
-            return world.cli(caller, "cursor", "advance", name, offset, "--stream", stream.name)
-        return world.http(caller, f"PUT /v1/cursors/{name}?stream={stream.name}", b"%d" % offset)
+            return world.cli(caller, "cursor", "advance", name, offset, *stream.selection.options)
+        return world.http(caller, f"PUT /v1/cursors/{name}?{stream.selection.query}", b"%d" % offset)
 
     target = max(offset, cursor.offset)
     expect = Expect(caller.may_use_cursor(stream.name, name))
@@ -63,7 +63,7 @@ def set_cursor(world: World) -> None:
     caller, offset = world.pick_caller(lambda it: it is ADMIN), pick_offset(world, stream)
     # A read cannot tell whether a queue was set, so an unknown outcome is settled by repeating the request.
     if world.write(
-        lambda: world.http(caller, f"PUT /v1/cursors/{name}?stream={stream.name}&set=true", b"%d" % offset),
+        lambda: world.http(caller, f"PUT /v1/cursors/{name}?{stream.selection.query}&set=true", b"%d" % offset),
         lambda: False,
         Expect(caller is ADMIN),
     ):
@@ -87,8 +87,8 @@ def drop_cursor(world: World) -> None:
 
     def send() -> Reply:
         if port is Port.CLI:
-            return world.cli(caller, "cursor", "drop", name, "--stream", stream.name)
-        return world.http(caller, f"DELETE /v1/cursors/{name}?stream={stream.name}")
+            return world.cli(caller, "cursor", "drop", name, *stream.selection.options)
+        return world.http(caller, f"DELETE /v1/cursors/{name}?{stream.selection.query}")
 
     if world.write(send, lambda: offset_of(world, stream, name) is None, Expect(caller is ADMIN)):
         del stream.cursors[name]

@@ -31,10 +31,10 @@ def store_position(world: World) -> None:
     if not (stream := world.pick_stream()) or not stream.records:
         return
     if is_id := world.random.random() < 0.5:
-        reply = read_lines(world, world.pick_port(), ADMIN, stream.name, "from=-1", "trimmed")
+        reply = read_lines(world, world.pick_port(), ADMIN, stream, "from=-1", "trimmed")
         text = next((line["id"] for line in reply.lines() if "id" in line), None)
     else:
-        text = world.get(f"/v1/stream/{stream.name}", ["trimmed"]).headers.get("stream-next-offset")
+        text = world.get(stream.selection.durable_path(), ["trimmed"]).headers.get("stream-next-offset")
     if text:
         positions = world.state(Readers).by_stream.setdefault(stream.name, [])
         positions.append(Position(text, is_id, stream.end, stream.records[-1], stream.topic.serial, world.restores))
@@ -44,9 +44,9 @@ def store_position(world: World) -> None:
 def read_from(world: World, stream: Stream, position: Position) -> bytes | None:
     """The payloads that a resuming reader gets, joined; `None` if it is told that it cannot continue."""
     if not position.is_id:
-        reply = world.get(f"/v1/stream/{stream.name}?offset={position.text}", REFUSALS)
+        reply = world.get(stream.selection.durable_path(f"offset={position.text}"), REFUSALS)
         return reply.body if reply.is_done else None
-    reply = read_lines(world, world.pick_port(), ADMIN, stream.name, f"after={position.text}", *REFUSALS)
+    reply = read_lines(world, world.pick_port(), ADMIN, stream, f"after={position.text}", *REFUSALS)
     if not reply.is_done or any("trimmed" in line for line in reply.lines()):
         return None
     records = [seen_in(line) for line in reply.lines()]

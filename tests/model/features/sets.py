@@ -33,7 +33,7 @@ def read_set(world: World, caller: Caller, *parameters: str) -> Reply:
     refusals = ["forbidden", "trimmed", "conflict"]
     if world.pick_port(without=Port.KAFKA) is Port.CLI:
         flags = [f"--{parameter}".replace("--skip_trimmed=true", "--skip-trimmed") for parameter in parameters]
-        return world.read(lambda: world.cli(caller, "read", *flags, "--linearizable", "--format=json"), refusals)
+        return world.read(lambda: world.cli(caller, "read", *flags, "--format=json"), refusals)
     return world.read_log(caller, parameters, refusals)
 
 

@@ -148,7 +148,7 @@ def change_retention(world: World) -> None:
 def trim(world: World, port: Port, caller: Caller, stream: Stream, before: int) -> None:
     def send() -> Reply:
         if port is Port.CLI:
-            return world.cli(caller, "stream", "trim", stream.name, f"--before={before}")
+            return world.cli(caller, "stream", "trim", *stream.selection.trim_arguments, f"--before={before}")
         return world.kafka(caller, "DeleteRecords", topics=wire.one(stream.topic.name, stream.index, offset=before))
 
     invalid = "the offset is beyond the end" if before > stream.end else ""

@@ -24,7 +24,7 @@ def take(world: World, caller: Caller, stream: Stream, name: str, lease: str, mo
     replies: list[Reply] = []
 
     def send() -> Reply:
-        replies.append(world.http(caller, f"POST /v1/work/{name}?stream={stream.name}&{terms}"))
+        replies.append(world.http(caller, f"POST /v1/work/{name}?{stream.selection.query}&{terms}"))
         return replies[-1]
 
     is_allowed = caller.role != "read" and caller.may_use_cursor(stream.name, name)
@@ -70,7 +70,7 @@ def check_delivery(stream: Stream, name: str, line: object) -> int:
 
 
 def report(world: World, caller: Caller, stream: Stream, name: str, hold: int, verdict: str, place: str = "") -> None:
-    cursor, place = stream.cursors[name], place or f"stream={stream.name}"
+    cursor, place = stream.cursors[name], place or stream.selection.query
     offsets = cursor.holds.pop(hold)
     if verdict == "ack":
         cursor.maybe_acked.update(offsets)
@@ -130,7 +130,7 @@ def work_without_archive(world: World) -> None:
         return
     stream = min(streams, key=lambda it: it.records[it.removable].serial)
     name = f"outage{next(world.serials)}"
-    path = f"POST /v1/work/{name}?stream={stream.name}&lease={SHORT_LEASE}&attempts={ATTEMPTS}&retry=0"
+    path = f"POST /v1/work/{name}?{stream.selection.query}&lease={SHORT_LEASE}&attempts={ATTEMPTS}&retry=0"
     with world.cluster.without_archive():
         world.log("restart all without their archive files")
         world.await_service()
@@ -142,7 +142,7 @@ def work_without_archive(world: World) -> None:
             time.sleep(SHORT_LEASE_S + 0.1)
     world.log("restart all with their archive files")
     world.await_service()
-    cursor = f"/v1/cursors/{name}?stream={stream.name}"
+    cursor = f"/v1/cursors/{name}?{stream.selection.query}"
     for _ in patiently(Rule.DEAD_LETTER, f"the dead letters of {name} to be moved"):
         reply = world.get(cursor, ["not_found"])
         if not reply.is_done or all(it["state"] != "failed" for it in reply.json()["unfinished"]):
