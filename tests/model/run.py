@@ -224,7 +224,7 @@ def run(options: argparse.Namespace) -> int:
     parts = (options.part,) if options.part else usual_parts
 
     # The readers leave most of a short run to the features.
-    readers_s = options.seconds if options.part else min(options.seconds / 4, 60)
+    readers_s = options.seconds if options.part else min(options.seconds / 5, 60)
 
     deadline = time.monotonic() + options.seconds
     counts: Counter[str] = Counter()
