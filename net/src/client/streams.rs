@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use graven_protocol::append::Ack;
@@ -10,12 +9,13 @@ use graven_protocol::archive::{CreateCompacted, SetCompacted};
 use graven_protocol::feed::Start;
 use graven_protocol::first_append::{CreateForAppend, FirstAppend, UndoCreation};
 use graven_protocol::group_header::Fence;
+use graven_protocol::operation::Operation;
 use graven_protocol::stream_retention::{
-    CreateStream, DescribeLocalStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention,
-    TrimStream,
+    CreateStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention, TrimStream,
 };
 use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamInfo, StreamStart};
-use graven_protocol::topics::{ChangeTopic, CreateTopic, Settings};
+use graven_protocol::topic_work::{CountPartitions, checked_partition};
+use graven_protocol::topics::{ChangeTopic, CreateTopic, Settings, named_as_stream, partition_name};
 use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 
@@ -26,10 +26,8 @@ use super::append::{Answer, Append};
 use super::calls::note_answer;
 use super::calls::queue::{Place, Queue};
 use super::requests::call::if_supported;
-use super::subscription::options::SubscribedStream;
 use super::{
-    AppendError, AppendOptions, Appender, Client, Consistency, Inner, RequestError, StreamCursor, SubscribeError,
-    SubscribeOptions, Subscription, Work, WorkOptions, subscription, unexpected,
+    AppendError, AppendOptions, Appender, Client, Inner, RequestError, StreamCursor, Work, WorkOptions, unexpected,
 };
 
 /// A handle to a named stream. Its records are numbered from 0, and a subscription to it delivers
@@ -46,6 +44,8 @@ pub struct NamedStream {
 #[derive(Debug)]
 struct Shared {
     name: String,
+    /// The topic and the number that were passed to [`Client::partition`].
+    partition: Option<(String, u32)>,
     /// The stream's id, cached by the first append or by [`NamedStream::create`].
     id: OnceLock<u64>,
     /// The queue that keeps this handle's calls in order while the stream's id is looked up.
@@ -93,6 +93,10 @@ impl Client {
     /// A handle to the stream with this name. Sends no request: the first append creates the stream
     /// if necessary.
     ///
+    /// The name of a topic with several partitions works for appends, which go to partition 0, and
+    /// for managing the topic. Reads, cursors, work queues and trims refuse it with `usage`: use
+    /// the calls for topics, or [`Client::partition`].
+    ///
     /// ```no_run
     /// # use graven_net::client::{Client, Start};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -104,9 +108,14 @@ impl Client {
     /// ```
     #[must_use]
     pub fn stream(&self, name: &str) -> NamedStream {
-        let shared =
-            Shared { name: name.to_owned(), id: OnceLock::new(), opening: Queue::new(1), created: AtomicU64::new(0) };
-        NamedStream { inner: self.inner.clone(), shared: Arc::new(shared) }
+        NamedStream::new(self, name.to_owned(), None)
+    }
+
+    /// A handle to one partition of a topic. Sends no request, and never creates the partition: its
+    /// calls fail with `not_found` if the topic has no such partition.
+    #[must_use]
+    pub fn partition(&self, topic: &str, number: u32) -> NamedStream {
+        NamedStream::new(self, partition_name(topic, number), Some((topic.to_owned(), number)))
     }
 
     /// The streams whose names start with `prefix`, sorted by name. Needs the role read.
@@ -132,6 +141,29 @@ impl Client {
 }
 
 impl NamedStream {
+    fn new(client: &Client, name: String, partition: Option<(String, u32)>) -> NamedStream {
+        let shared =
+            Shared { name, partition, id: OnceLock::new(), opening: Queue::new(1), created: AtomicU64::new(0) };
+        NamedStream { inner: client.inner.clone(), shared: Arc::new(shared) }
+    }
+
+    /// Whether this handle is from [`Client::partition`].
+    pub(super) fn is_partition(&self) -> bool {
+        self.shared.partition.is_some()
+    }
+
+    /// Fails unless this handle means exactly one existing stream: with `usage` for the name of a
+    /// topic with several partitions, and with `not_found` for a missing stream or partition.
+    pub(super) async fn check_one_stream(&self) -> Result<(), Failure> {
+        if let Some((topic, number)) = &self.shared.partition {
+            return checked_partition(topic, *number, self.inner.run(&CountPartitions(topic.clone())).await?).map(drop);
+        }
+        match self.inner.run(&CountPartitions(self.shared.name.clone())).await? {
+            ..2 => Ok(()),
+            partitions => Err(named_as_stream(self.name(), partitions)),
+        }
+    }
+
     pub(super) fn client(&self) -> Client {
         Client { inner: Arc::clone(&self.inner) }
     }
@@ -182,9 +214,7 @@ impl NamedStream {
         }
         let create =
             CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
-        let (id, is_new) = self.inner.run(&create).await?;
-        let _ = self.shared.id.set(id);
-        Ok(is_new)
+        self.create_by(&create).await
     }
 
     /// Like [`NamedStream::create_with`], but creates a topic with partitions, which Kafka clients
@@ -202,9 +232,7 @@ impl NamedStream {
     ) -> Result<bool, RequestError> {
         let stream =
             CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
-        let (id, is_new) = self.inner.run(&CreateTopic { stream, partitions, settings: Settings::new() }).await?;
-        let _ = self.shared.id.set(id);
-        Ok(is_new)
+        self.create_by(&CreateTopic { stream, partitions, settings: Settings::new() }).await
     }
 
     /// Like [`NamedStream::create_partitioned`], but creates a compacted topic, in which a record
@@ -222,9 +250,24 @@ impl NamedStream {
         let stream =
             CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
         let create = CreateCompacted(CreateTopic { stream, partitions, settings: Settings::new() });
-        let (id, is_new) = self.inner.run(&create).await?;
+        self.create_by(&create).await
+    }
+
+    async fn create_by(&self, create: &impl Operation<Reply = (u64, bool)>) -> Result<bool, RequestError> {
+        let (id, is_new) = match self.partition_id().await? {
+            Some(id) => (id, false),
+            None => self.inner.run(create).await?,
+        };
         let _ = self.shared.id.set(id);
         Ok(is_new)
+    }
+
+    /// The id of the existing partition, if this handle is from [`Client::partition`].
+    async fn partition_id(&self) -> Result<Option<u64>, Failure> {
+        if !self.is_partition() {
+            return Ok(None);
+        }
+        Ok(Some(self.existing().await.map_err(RequestError::into_failure)?.id))
     }
 
     /// Turns the compaction of this stream and its partitions on or off. Needs the role append.
@@ -284,6 +327,9 @@ impl NamedStream {
     /// # Errors
     /// As [`NamedStream::info`].
     pub async fn details(&self) -> Result<Option<StreamDetails>, RequestError> {
+        if self.is_missing_partition().await? {
+            return Ok(None);
+        }
         match if_supported(self.inner.run(&DescribeStream(self.shared.name.clone())).await)? {
             Some(details) => Ok(details),
             None => Ok(self.info().await?.map(|info| StreamDetails::new(info, 0, StreamRetention::default()))),
@@ -322,6 +368,10 @@ impl NamedStream {
     }
 
     async fn open(&self, attributes: StreamAttributes) -> Result<(u64, bool), Failure> {
+        if let Some(id) = self.partition_id().await? {
+            return Ok((id, false));
+        }
+
         let request =
             Request::CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None };
         match self.inner.pool.ask_leader(&request).await? {
@@ -335,6 +385,9 @@ impl NamedStream {
     /// # Errors
     /// `unavailable` or `timeout` when there is no leader; `forbidden`.
     pub async fn info(&self) -> Result<Option<StreamInfo>, RequestError> {
+        if self.is_missing_partition().await? {
+            return Ok(None);
+        }
         match self.inner.ask(None, &Request::StreamInfo { name: self.shared.name.clone() }).await? {
             Response::StreamInfo(info) => Ok(info.filter(|info| !info.is_dropped)),
             other => Err(unexpected(&other).into()),
@@ -361,7 +414,17 @@ impl NamedStream {
         self.change(&Request::DropStream { id }).await
     }
 
-    async fn existing(&self) -> Result<StreamInfo, RequestError> {
+    /// Whether this handle names a partition that its topic lacks. An unrelated stream may have the
+    /// name of that partition.
+    async fn is_missing_partition(&self) -> Result<bool, Failure> {
+        let Some((_, 1..)) = self.shared.partition else { return Ok(false) };
+        match self.check_one_stream().await {
+            Err(failure) if failure.code == ErrorCode::NotFound => Ok(true),
+            checked => checked.map(|()| false),
+        }
+    }
+
+    pub(super) async fn existing(&self) -> Result<StreamInfo, RequestError> {
         let none = || Failure::refused(ErrorCode::NotFound, format!("there is no stream {:?}", self.shared.name));
         self.info().await?.ok_or_else(|| none().into())
     }
@@ -383,6 +446,10 @@ impl NamedStream {
     /// Returns the stream's id, and creates the stream if it is missing. Does not create it if the
     /// leader would refuse the first append, which `append` describes.
     pub(super) async fn open_for(&self, append: FirstAppend) -> Result<u64, Failure> {
+        if let Some(id) = self.partition_id().await? {
+            return Ok(id);
+        }
+
         let (id, is_new) = match self.inner.run(&CreateForAppend::new(self.name(), append)).await {
             // The leader is too old to check the first append, so the stream is created
             // unconditionally.
@@ -554,66 +621,6 @@ impl NamedStream {
         let session = self.inner.sessions.open().await?;
         Ok(Appender::new(self.inner.clone(), session, Some(mark)))
     }
-
-    /// Subscribes to the stream from `start` on, like [`Client::subscribe`]. It delivers only this
-    /// stream's records, with the stream's offsets. If the stream is closed, it ends after the last
-    /// record. If no leader answers within 3 seconds, the stream's name is resolved from one node's
-    /// local state instead.
-    ///
-    /// If a trim deletes records that were not delivered yet, the subscription reports that as
-    /// [`Item::Trimmed`](crate::client::Item::Trimmed), and goes on.
-    ///
-    /// # Errors
-    /// As [`Client::subscribe`]; `not_found`.
-    pub async fn subscribe(&self, start: Start) -> Result<Subscription, SubscribeError> {
-        self.subscribe_with(SubscribeOptions::new(start)).await
-    }
-
-    /// [`NamedStream::subscribe`] with options, such as an end offset. It cannot start at a
-    /// snapshot.
-    ///
-    /// # Errors
-    /// As [`NamedStream::subscribe`].
-    pub async fn subscribe_with(&self, mut options: SubscribeOptions) -> Result<Subscription, SubscribeError> {
-        if matches!(options.start, Start::Snapshot(_) | Start::Stream { .. } | Start::Set { .. }) {
-            return Err(Failure::refused(
-                ErrorCode::Usage,
-                "a subscription to a stream must start at an offset or a time",
-            )
-            .into());
-        }
-
-        let id = match options.stream_id {
-            Some(id) => id,
-            None => self.id_to_read(options.node.as_deref()).await.map_err(RequestError::into_failure)?,
-        };
-        options.stream = Some(SubscribedStream { name: self.shared.name.clone(), id });
-        Ok(subscription::open(self.inner.clone(), options).await?)
-    }
-
-    /// Looks up the stream's id at the leader. Falls back to the local state of `node`, or of any
-    /// node, if no leader answers.
-    pub(super) async fn id_to_read(&self, node: Option<&str>) -> Result<u64, RequestError> {
-        let local = async {
-            tokio::time::sleep(LEADER_PATIENCE.min(self.inner.pool.timeout / 2)).await;
-            let client = Client { inner: self.inner.clone() };
-            let node = client.bounds(Consistency::Local, node).await.ok()?.node;
-            client.run_at(&node, &DescribeLocalStream(self.shared.name.clone())).await.ok()?
-        };
-        tokio::select! {
-            info = self.existing() => Ok(info?.id),
-            Some(details) = local => Ok(details.info.id),
-        }
-    }
-}
-
-/// How long a subscription waits for the leader to resolve a stream's name to its id. Long enough
-/// for several elections.
-const LEADER_PATIENCE: Duration = Duration::from_secs(3);
-
-/// Converts `start` into the equivalent start position within a named stream.
-pub(super) fn start_in(stream: &SubscribedStream, start: &Start) -> Start {
-    Start::Stream { name: stream.name.clone(), id: stream.id, start: stream_start(start) }
 }
 
 pub(super) fn stream_start(start: &Start) -> StreamStart {

@@ -29,6 +29,24 @@ pub fn partition_name(topic: &str, partition: u32) -> String {
     if partition == 0 { topic.to_owned() } else { format!("{topic}/{partition}") }
 }
 
+/// The refusal of a read, cursor, work queue or trim that names a topic of several partitions as a
+/// stream, and so would cover only partition 0.
+#[must_use]
+pub fn named_as_stream(topic: &str, partitions: u32) -> crate::Failure {
+    let message = format!("{topic:?} is a topic of {partitions} partitions, not one stream; {NAME_THE_TOPIC}");
+    crate::Failure::refused(crate::ErrorCode::Usage, message).with("partitions", u64::from(partitions))
+}
+
+/// The failure of a reader or worker whose stream has become a topic of several partitions.
+#[must_use]
+pub fn became_topic(stream: &str, partitions: u32) -> crate::Failure {
+    let message = format!("the stream {stream:?} has become a topic of {partitions} partitions; {NAME_THE_TOPIC}");
+    crate::Failure::refused(crate::ErrorCode::Conflict, message).with("partitions", u64::from(partitions))
+}
+
+const NAME_THE_TOPIC: &str = "name the whole topic with --topic, or one partition with --topic and --partition (in \
+    Rust: the calls for topics, or `Client::partition`)";
+
 /// Splits a stream name into topic and partition number; the inverse of [`partition_name`].
 #[must_use]
 pub fn split_partition(name: &str) -> (&str, u32) {
