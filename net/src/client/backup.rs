@@ -5,7 +5,6 @@
 //! also after a change of nodes. The first entry's chain can only be verified against the
 //! checkpoint, which is left to the caller.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,11 +14,11 @@ pub use graven_protocol::backup::BackupHead;
 use graven_protocol::backup::{BackupReply, BackupRequest, CHECKPOINT_BYTES_MAX};
 use graven_protocol::feed::ItemHead;
 use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
-use tokio::time::Instant;
 
-use super::connection::link::TransportChoice;
+use super::connection::link::Link;
+use super::connection::pool::ConnectionPool;
 use super::error::RequestError;
-use super::subscription::ACCEPT_TIMEOUT;
+use super::resume::{Open, Resume, lost};
 use super::subscription::reader::{End, Reader};
 use super::{Client, Inner};
 use crate::framing::chunk_queue::body_for;
@@ -29,21 +28,14 @@ use crate::wire;
 #[derive(Debug)]
 pub struct BackupStream {
     inner: Arc<Inner>,
-    node: Option<String>,
+    resume: Resume,
     head: BackupHead,
     checkpoint: Bytes,
     reader: Option<Reader>,
     /// Index of the next log entry to receive.
     next: u64,
     prev: Option<Chain>,
-    /// When the last entry arrived, or the backup started. The timeout is measured from this time.
-    progress: Instant,
-    /// The nodes that have failed since the last entry arrived. A reconnect prefers the others.
-    avoid: BTreeSet<String>,
-    source: Option<String>,
-    /// Why the last download stream was lost. This error is returned to the user if no other node
-    /// sends entries in time.
-    last_error: Option<Failure>,
+    source: String,
     notices: Vec<String>,
 }
 
@@ -59,26 +51,20 @@ impl Client {
     /// `unavailable` or `timeout` when no node sends the log, or there is no leader; `forbidden`;
     /// `usage` for an unknown node.
     pub async fn backup(&self, node: Option<&str>) -> Result<BackupStream, RequestError> {
-        let empty = BackupHead { cluster: 0, first: 0, last: 0, first_offset: 0, next_offset: 0, checkpoint_bytes: 0 };
-        let mut stream = BackupStream {
-            inner: self.inner.clone(),
-            node: node.map(str::to_owned),
-            head: empty,
-            checkpoint: Bytes::new(),
-            reader: None,
-            next: 0,
-            prev: None,
-            progress: Instant::now(),
-            avoid: BTreeSet::new(),
-            source: None,
-            last_error: None,
-            notices: Vec::new(),
-        };
+        let mut resume = Resume::new(&self.inner.pool, "its log", node);
+        let Accepted { reader, head, checkpoint } = resume.connect(&mut BackupRequest::Begin).await?;
 
-        (stream.head, stream.checkpoint) = stream.connect(BackupRequest::Begin).await?;
-        stream.next = stream.head.first;
-        stream.prev = (stream.head.first == 1).then_some(Chain::START);
-        Ok(stream)
+        Ok(BackupStream {
+            inner: self.inner.clone(),
+            resume,
+            next: head.first,
+            prev: (head.first == 1).then_some(Chain::START),
+            head,
+            checkpoint,
+            source: reader.link.name.clone(),
+            reader: Some(reader),
+            notices: Vec::new(),
+        })
     }
 }
 
@@ -99,7 +85,7 @@ impl BackupStream {
     /// The name of the node that most recently served this backup.
     #[must_use]
     pub fn source(&self) -> Option<&str> {
-        self.source.as_deref()
+        Some(&self.source)
     }
 
     /// Skips the entries that an earlier backup already has, and continues at the index `next`.
@@ -148,26 +134,19 @@ impl BackupStream {
     /// # Cancel safety
     /// Not cancel-safe.
     pub async fn extend(&mut self) -> Result<(), RequestError> {
-        self.progress = Instant::now();
+        self.resume.on_progress();
         // Requests a second backup only to read the log's current end from its header. The second
         // backup's data is discarded, because it would repeat the log from the start.
         let begun = self.connect(BackupRequest::Begin).await;
         self.reader = None;
-        self.progress = Instant::now();
+        let head = begun.map_err(|failure| self.end(failure))?.head;
 
-        match begun {
-            Ok((head, _)) if head.cluster == self.head.cluster => {
-                // Only ever move the backup's end forward. A node may report a shorter log than the
-                // backup already has, if it could not confirm its commit index with a majority.
-                if head.last > self.head.last {
-                    self.head =
-                        BackupHead { first: self.head.first, checkpoint_bytes: self.head.checkpoint_bytes, ..head };
-                }
-                Ok(())
-            }
-            Ok(_) => Err(self.end(Failure::refused(ErrorCode::Internal, "the nodes now belong to another cluster"))),
-            Err(failure) => Err(self.end(failure)),
+        // Only ever move the backup's end forward. A node may report a shorter log than the backup
+        // already has, if it could not confirm its commit index with a majority.
+        if head.last > self.head.last {
+            self.head = BackupHead { first: self.head.first, checkpoint_bytes: self.head.checkpoint_bytes, ..head };
         }
+        Ok(())
     }
 
     /// The next log entry, verified; `None` at the end of the backup.
@@ -179,51 +158,11 @@ impl BackupStream {
     /// # Cancel safety
     /// Not cancel-safe: if the future is dropped, bytes of the stream may be lost.
     pub async fn next(&mut self) -> Option<Result<Frame, RequestError>> {
-        loop {
-            if self.next > self.head.last {
-                return None;
-            }
-
-            let Some(reader) = &mut self.reader else {
-                // Gives up after the timeout, even if nodes keep accepting the request and then
-                // send nothing.
-                if self.progress.elapsed() > self.inner.pool.timeout
-                    && let Some(failure) = self.last_error.take()
-                {
-                    return Some(Err(self.end(failure)));
-                }
-
-                let request = BackupRequest::Resume { first: self.next, last: self.head.last };
-                match self.connect(request).await {
-                    Ok(_) => continue,
-                    // The timeout may pass while a damaged node is asked again.
-                    Err(failure) if failure.code == ErrorCode::Unavailable => {
-                        let damage = self.last_error.take().filter(|last| last.code == ErrorCode::Damaged);
-                        return Some(Err(self.end(damage.unwrap_or(failure))));
-                    }
-                    Err(failure) => return Some(Err(self.end(failure))),
-                }
-            };
-
-            let link = reader.link.clone();
-            let reading = frame(reader, self.next, self.prev);
-            let received = self.inner.pool.unless_node_is_stale(&link, self.node.as_deref(), reading).await;
-            match received.unwrap_or_else(|cause| Err(End::Lost(cause.to_string()))) {
-                Ok(frame) => {
-                    self.progress = Instant::now();
-                    self.avoid.clear();
-                    self.next += 1;
-                    self.prev = Some(frame.header().chain);
-                    return Some(Ok(frame));
-                }
-                Err(End::Lost(sentence)) => self.lost(Failure::refused(ErrorCode::Unavailable, sentence)).await,
-                Err(End::Damaged(failure)) if self.node.is_none() => self.lost(failure).await,
-                Err(End::Damaged(failure) | End::Failed(failure) | End::NeedsSnapshot(failure)) => {
-                    return Some(Err(self.end(failure)));
-                }
-                Err(End::Done) => self.lost(Failure::refused(ErrorCode::Unavailable, "the stream ended early")).await,
-            }
+        if self.next > self.head.last {
+            return None;
         }
+        let frame = self.next_frame().await;
+        Some(frame.map_err(|failure| self.end(failure)))
     }
 
     /// Returns and clears the pending messages for the user. Each reports a node that was lost
@@ -232,14 +171,35 @@ impl BackupStream {
         std::mem::take(&mut self.notices)
     }
 
-    async fn lost(&mut self, failure: Failure) {
-        let Some(reader) = self.reader.take() else { return };
-        self.avoid.insert(reader.link.name.clone());
-        if self.notices.len() < NOTICES_MAX {
-            self.notices.push(format!("{}; continuing at entry {}", reader.link.lost(&failure.message), self.next));
+    async fn next_frame(&mut self) -> Result<Frame, Failure> {
+        self.resume.on_progress();
+        loop {
+            let mut reader = match self.reader.take() {
+                Some(reader) => reader,
+                None => self.connect(BackupRequest::Resume { first: self.next, last: self.head.last }).await?.reader,
+            };
+
+            let link = reader.link.clone();
+            let reading = frame(&mut reader, self.next, self.prev);
+            let received = self.inner.pool.unless_node_is_stale(&link, self.resume.pinned.as_deref(), reading).await;
+            let failure = match received {
+                Ok(Ok(frame)) => {
+                    self.reader = Some(reader);
+                    self.next += 1;
+                    self.prev = Some(frame.header().chain);
+                    return Ok(frame);
+                }
+                Ok(Err(end)) => failure_of(end),
+                Err(cause) => lost(cause.to_string()),
+            };
+            drop(reader);
+
+            let notice = format!("{}; continuing at entry {}", link.lost(&failure.message), self.next);
+            self.resume.on_failure(failure).await?;
+            if self.notices.len() < NOTICES_MAX {
+                self.notices.push(notice);
+            }
         }
-        self.last_error = Some(failure);
-        self.inner.pool.pause().await;
     }
 
     fn end(&mut self, failure: Failure) -> RequestError {
@@ -247,86 +207,57 @@ impl BackupStream {
         failure.into()
     }
 
-    /// Requests the backup, with retries until the timeout. Returns the backup's header and the
-    /// checkpoint.
-    fn connect(&mut self, request: BackupRequest) -> BoxFuture<'_, Result<(BackupHead, Bytes), Failure>> {
-        Box::pin(async move {
-            let pool = self.inner.pool.clone();
-            let deadline = self.progress + pool.timeout;
-            let mut last_error = None;
-            loop {
-                match tokio::time::timeout_at(deadline, self.try_connect(request)).await {
-                    Ok(Ok(begun)) => return Ok(begun),
-                    Ok(Err(End::Failed(failure) | End::NeedsSnapshot(failure))) => return Err(failure),
-                    Ok(Err(End::Lost(sentence))) => last_error = Some(sentence),
-                    Ok(Err(End::Damaged(failure))) => last_error = Some(failure.message),
-                    Ok(Err(End::Done)) | Err(_) => {}
-                }
-                pool.before_retry(deadline, || pool.no_node("sent its log", last_error.take())).await?;
-            }
-        })
-    }
-
-    async fn try_connect(&mut self, request: BackupRequest) -> Result<(BackupHead, Bytes), End> {
-        let pool = self.inner.pool.clone();
-        let link = match &self.node {
-            Some(node) => pool.link_to(node).await,
-            None => pool.any_link_for(TransportChoice::Quic, |name| self.avoid.contains(name)).await,
-        };
-        let link = link.map_err(|failure| match failure.code {
-            ErrorCode::Unavailable => End::Lost(failure.message),
-            // A rejected client certificate is treated as a temporary failure, because another node
-            // may accept it. The retry loop gives up once every node has failed.
-            ErrorCode::Unauthenticated if self.node.is_none() => End::Lost(failure.message),
-            _ => End::Failed(failure),
-        })?;
-        if self.avoid.contains(&link.name) {
-            // Every node that answers has had its turn.
-            self.avoid.clear();
-        }
-        self.avoid.insert(link.name.clone());
-
-        let opened = async {
-            let link = pool.link_for_transfer(link.clone()).await;
-            let mut reader = Reader::begin(link, StreamKind::Backup, &request).await?;
-            let head = reply(&mut reader).await?;
-            Ok((reader, head))
-        };
-        let opened = async {
-            pool.unless_node_is_stale(&link, self.node.as_deref(), opened)
-                .await
-                .map_err(|cause| End::Lost(cause.to_string()))?
-        };
-        let opened = tokio::time::timeout(ACCEPT_TIMEOUT.max(pool.timeout), opened).await;
-        let (mut reader, head) =
-            opened.unwrap_or_else(|_| Err(End::Lost("the request was not answered".to_owned())))?;
-
-        let matches_request = match request {
-            BackupRequest::Begin => {
-                head.first > 0 && head.first <= head.last && head.checkpoint_bytes <= CHECKPOINT_BYTES_MAX
-            }
-            BackupRequest::Resume { first, last } => {
-                (head.first, head.last, head.cluster, head.checkpoint_bytes) == (first, last, self.head.cluster, 0)
-            }
-        };
-        if !matches_request {
-            return Err(unexpected_backup(&reader));
+    async fn connect(&mut self, mut request: BackupRequest) -> Result<Accepted, Failure> {
+        let accepted = self.resume.connect(&mut request).await?;
+        if accepted.head.cluster != self.head.cluster {
+            return Err(Failure::refused(ErrorCode::Internal, "the nodes now belong to another cluster"));
         }
 
-        // The cast is lossless: `checkpoint_bytes` was checked to be at most
-        // `CHECKPOINT_BYTES_MAX`.
-        let checkpoint = reader.bytes(head.checkpoint_bytes as usize).await?;
-
-        // The remote node has accepted the backup and retains the log entries for it. So it becomes
-        // the backup's source, and a reconnect no longer prefers other nodes.
-        self.source = self.avoid.take(&link.name);
-        self.reader = Some(reader);
-        Ok((head, checkpoint))
+        self.source.clone_from(&accepted.reader.link.name);
+        Ok(accepted)
     }
 }
 
-fn unexpected_backup(reader: &Reader) -> End {
-    End::Lost(format!("node {} announced another backup than the requested one", reader.link.name))
+/// A request that a node has accepted. The node retains the log entries for it.
+pub(crate) struct Accepted {
+    reader: Reader,
+    head: BackupHead,
+    checkpoint: Bytes,
+}
+
+impl Open for BackupRequest {
+    type Stream = Accepted;
+
+    fn open<'a>(&'a mut self, pool: &'a ConnectionPool, link: Arc<Link>) -> BoxFuture<'a, Result<Accepted, Failure>> {
+        Box::pin(async move { begin(pool.link_for_transfer(link).await, *self).await.map_err(failure_of) })
+    }
+}
+
+async fn begin(link: Arc<Link>, request: BackupRequest) -> Result<Accepted, End> {
+    let mut reader = Reader::begin(link, StreamKind::Backup, &request).await?;
+    let head = reply(&mut reader).await?;
+
+    let matches_request = match request {
+        BackupRequest::Begin => {
+            head.first > 0 && head.first <= head.last && head.checkpoint_bytes <= CHECKPOINT_BYTES_MAX
+        }
+        BackupRequest::Resume { first, last } => (head.first, head.last, head.checkpoint_bytes) == (first, last, 0),
+    };
+    if !matches_request {
+        return Err(End::Lost(format!("node {} announced another backup than the requested one", reader.link.name)));
+    }
+
+    // The cast is lossless: `checkpoint_bytes` was checked to be at most `CHECKPOINT_BYTES_MAX`.
+    let checkpoint = reader.bytes(head.checkpoint_bytes as usize).await?;
+    Ok(Accepted { reader, head, checkpoint })
+}
+
+fn failure_of(end: End) -> Failure {
+    match end {
+        End::Done => lost("the stream ended early"),
+        End::Lost(sentence) => lost(sentence),
+        End::Damaged(failure) | End::Failed(failure) | End::NeedsSnapshot(failure) => failure,
+    }
 }
 
 async fn reply(reader: &mut Reader) -> Result<BackupHead, End> {

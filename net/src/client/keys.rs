@@ -14,15 +14,15 @@ use graven_protocol::keys::{
 use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use super::calls::Budget;
 use super::calls::runtime::vanished;
 use super::connection::link::{Link, TransportChoice};
 use super::connection::pool::ConnectionPool;
-use super::connection::rotation::Rotation;
 use super::connection::seats::Seat;
 use super::requests::send_once::{Reply, send_once};
+use super::resume::{Open, Resume, lost};
 use super::subscription::reader::SILENCE_TIMEOUT;
 use super::{Client, Inner, RequestError};
 use crate::framing::error::ExchangeError;
@@ -171,17 +171,20 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `unavailable` when no node is reached within the timeout; `forbidden`. [`KeyWatch::next`]
-    /// returns `trimmed` when the nodes no longer have the changes after `revision`. Its detail
-    /// `revision` is the oldest revision that can be watched. List the keys again then, and watch
-    /// from the list's revision.
+    /// `forbidden`. This call and [`KeyWatch::next`] return `unavailable` when no node with a leader
+    /// is reached within the timeout, and `conflict` for a revision that the cluster does not have.
+    /// [`KeyWatch::next`] returns `trimmed` when the nodes no longer have the changes after
+    /// `revision`, as after a restore. Its detail `revision` is the oldest revision that can be
+    /// watched. After `conflict` or `trimmed`, list the keys again, and watch from the list's revision.
     pub async fn watch(&self, prefix: &str, revision: u64) -> Result<KeyWatch, RequestError> {
-        let mut position = Position { prefix: prefix.to_owned(), after: revision, nodes: Rotation::default() };
+        let mut position = Position { prefix: prefix.to_owned(), after: revision };
         let inner = self.inner.clone();
         let open = async move {
-            let stream = position.connect(&inner).await?;
+            let mut resume = Resume::new(&inner.pool, "its keys", None);
+            let stream = resume.connect(&mut position).await?;
+
             let (changes, received) = mpsc::channel(CHANGES);
-            let task = task::spawn(position.run(inner.clone(), stream, changes)).abort_handle();
+            let task = task::spawn(position.run(inner.clone(), resume, stream, changes)).abort_handle();
             Ok(KeyWatch { changes: received, has_failed: false, task, _inner: inner })
         };
         Ok(self.inner.pool.call(Box::pin(open)).await?)
@@ -209,39 +212,29 @@ impl Inner {
 
     /// Reads one key or a list of keys from any node, with retries at other nodes until the
     /// timeout.
-    fn read_keys(&self, range: KeyRange) -> BoxFuture<'_, Result<KeyList, Failure>> {
+    fn read_keys(&self, mut range: KeyRange) -> BoxFuture<'_, Result<KeyList, Failure>> {
         let pool = self.pool.clone();
         let send = async move {
-            let deadline = pool.deadline();
-            let mut avoid = None;
-            loop {
-                let read = async {
-                    let link = pool.any_link(avoid.as_deref()).await?;
-                    let list = read_all(&pool, &link, range.clone()).await;
-                    avoid = Some(link.name.clone());
-                    list
-                };
-
-                let failure = match timeout_at(deadline, read).await {
-                    Ok(Ok(list)) => return Ok(list),
-                    Ok(Err(failure)) if failure.code != ErrorCode::Unavailable => return Err(failure),
-                    Ok(Err(failure)) => Some(failure.message),
-                    Err(_) => None,
-                };
-                pool.before_retry(deadline, || pool.no_node("sent its keys", failure)).await?;
-            }
+            let mut resume = Resume::new(&pool, "its keys", None);
+            resume.deadline = Some(pool.deadline());
+            resume.connect(&mut range).await
         };
         self.pool.request(Budget::Short, Box::pin(send))
+    }
+}
+
+/// A key or a list is read whole in one attempt, and starts over at the next node.
+impl Open for KeyRange {
+    type Stream = KeyList;
+
+    fn open<'a>(&'a mut self, pool: &'a ConnectionPool, link: Arc<Link>) -> BoxFuture<'a, Result<KeyList, Failure>> {
+        Box::pin(async move { read_all(pool, &link, self.clone()).await })
     }
 }
 
 fn unknown(cause: &str) -> Failure {
     let message = format!("the key may or may not have been changed, read it before you retry: {cause}");
     Failure::unknown(ErrorCode::Unavailable, message)
-}
-
-fn unavailable(cause: String) -> Failure {
-    Failure::refused(ErrorCode::Unavailable, cause)
 }
 
 /// Writes an encoded key request and its value, and finishes the stream. Call `check_level` first:
@@ -256,7 +249,7 @@ fn check_level(link: &Link) -> Result<(), Failure> {
     if link.feature_level >= KEYS_LEVEL {
         return Ok(());
     }
-    Err(unavailable(format!("node {} does not support keys; upgrade it first", link.name)))
+    Err(lost(format!("node {} does not support keys; upgrade it first", link.name)))
 }
 
 async fn change(link: Arc<Link>, head: Vec<u8>, value: Bytes) -> Result<Reply<u64>, ExchangeError> {
@@ -287,7 +280,7 @@ async fn begin_read(link: &Link, range: KeyRange) -> Result<quinn::RecvStream, F
         write_request(send, &head, &Bytes::new()).await?;
         Ok::<_, ExchangeError>(recv)
     };
-    sent.await.map_err(|cause| unavailable(link.lost(&cause)))
+    sent.await.map_err(|cause| lost(link.lost(&cause)))
 }
 
 async fn read_all(pool: &ConnectionPool, link: &Link, range: KeyRange) -> Result<KeyList, Failure> {
@@ -306,7 +299,7 @@ async fn read_all(pool: &ConnectionPool, link: &Link, range: KeyRange) -> Result
                     return Ok(KeyList { keys, revision });
                 }
             }
-            Received::Other(other) => return Err(unavailable(format!("unexpected {other:?} in a list of keys"))),
+            Received::Other(other) => return Err(lost(format!("unexpected {other:?} in a list of keys"))),
         }
     }
 }
@@ -318,8 +311,8 @@ async fn next_reply(pool: &ConnectionPool, link: &Link, recv: &mut quinn::RecvSt
     match timeout(SILENCE_TIMEOUT, reply).await {
         Ok(Ok(Received::Other(KeyReply::Failed(failure)))) => Err(failure),
         Ok(Ok(received)) => Ok(received),
-        Ok(Err(cause)) => Err(unavailable(link.lost(&cause))),
-        Err(_) => Err(unavailable(link.lost(format!("silent for {} s", SILENCE_TIMEOUT.as_secs())))),
+        Ok(Err(cause)) => Err(lost(link.lost(&cause))),
+        Err(_) => Err(lost(link.lost(format!("silent for {} s", SILENCE_TIMEOUT.as_secs())))),
     }
 }
 
@@ -368,7 +361,6 @@ impl Drop for KeyWatch {
 struct Position {
     prefix: String,
     after: u64,
-    nodes: Rotation,
 }
 
 /// The stream of a key watch, and the connection that carries the stream.
@@ -377,75 +369,80 @@ struct WatchStream {
     recv: quinn::RecvStream,
 }
 
-impl Position {
-    async fn connect(&mut self, inner: &Inner) -> Result<WatchStream, Failure> {
-        let deadline = Instant::now() + inner.pool.timeout;
-        loop {
-            let range = KeyRange::Changes { prefix: self.prefix.clone(), after: self.after };
-            let attempt = async {
-                let link = inner.pool.any_link_for(TransportChoice::Quic, |name| self.nodes.avoids(name)).await?;
-                self.nodes.on_attempt(&link.name);
-                let seat = inner.pool.seat(&link, Budget::Waiting).await?;
-                let recv = begin_read(&seat.link, range).await?;
-                Ok::<_, Failure>(WatchStream { seat, recv })
-            };
+impl Open for Position {
+    type Stream = WatchStream;
 
-            let cause = match timeout_at(deadline, attempt).await {
-                Ok(Ok(connected)) => return Ok(connected),
-                Ok(Err(failure)) => Some(failure.message),
-                Err(_) => None,
-            };
-            inner.pool.before_retry(deadline, || inner.pool.no_node("sent its keys", cause)).await?;
+    fn open<'a>(
+        &'a mut self,
+        pool: &'a ConnectionPool,
+        link: Arc<Link>,
+    ) -> BoxFuture<'a, Result<WatchStream, Failure>> {
+        Box::pin(async move {
+            let seat = pool.seat(&link, Budget::Waiting).await?;
+            self.check(pool, &seat.link).await?;
+
+            let range = KeyRange::Changes { prefix: self.prefix.clone(), after: self.after };
+            let recv = begin_read(&seat.link, range).await?;
+            Ok(WatchStream { seat, recv })
+        })
+    }
+}
+
+impl Position {
+    /// Refuses a revision that the cluster has not reached. A node would wait for that revision,
+    /// and so skip the changes up to it.
+    async fn check(&self, pool: &ConnectionPool, link: &Link) -> Result<(), Failure> {
+        let newest = read_all(pool, link, KeyRange::Key(String::new())).await?.revision;
+        if self.after <= newest {
+            return Ok(());
         }
+
+        let message = format!(
+            "revision {} is not in this cluster's history, which ends at revision {newest}; list the keys, and watch \
+             from there",
+            self.after
+        );
+        Err(Failure::refused(ErrorCode::Conflict, message).with("revision", newest))
     }
 
-    async fn run(
-        mut self,
-        inner: Arc<Inner>,
-        mut stream: WatchStream,
-        changes: mpsc::Sender<Result<KeyChange, RequestError>>,
-    ) {
-        let mut is_accepted = false;
-        loop {
-            let failure = match next_reply(&inner.pool, &stream.seat.link, &mut stream.recv).await {
-                Ok(Received::Item(change)) => {
-                    self.after = change.revision;
-                    if changes.send(Ok(change)).await.is_err() {
-                        return;
-                    }
-                    continue;
-                }
-                Ok(Received::Other(KeyReply::UpTo { revision, .. })) => {
-                    self.after = self.after.max(revision);
-                    is_accepted = true;
-                    continue;
-                }
-                Ok(Received::Other(other)) => unavailable(format!("unexpected {other:?} in a watch")),
-                Err(failure) => failure,
+    async fn run(mut self, inner: Arc<Inner>, mut resume: Resume, mut stream: WatchStream, changes: Changes) {
+        while let Some(failure) = self.forward(&inner.pool, &mut resume, stream, &changes).await {
+            let resumed = async {
+                resume.on_failure(failure).await?;
+                resume.connect(&mut self).await
             };
-
-            if std::mem::take(&mut is_accepted) {
-                self.nodes = Rotation::default();
-                self.nodes.on_attempt(&stream.seat.link.name);
-            } else {
-                self.nodes.on_failure(&failure.message);
-                inner.pool.pause().await;
-            }
-            drop(stream);
-
-            let is_temporary = matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout);
-            let connected = match self.nodes.check_limit(inner.pool.timeout) {
-                Ok(()) if is_temporary => self.connect(&inner).await,
-                Ok(()) => Err(failure),
-                Err(limit) => Err(limit),
-            };
-            match connected {
-                Ok(connected) => stream = connected,
+            match resumed.await {
+                Ok(resumed) => stream = resumed,
                 Err(failure) => return drop(changes.send(Err(failure.into())).await),
             }
         }
     }
+
+    /// Passes the changes of `stream` to the user. Returns the stream's failure; `None` if the watch
+    /// was dropped.
+    async fn forward(
+        &mut self,
+        pool: &ConnectionPool,
+        resume: &mut Resume,
+        mut stream: WatchStream,
+        changes: &Changes,
+    ) -> Option<Failure> {
+        loop {
+            match next_reply(pool, &stream.seat.link, &mut stream.recv).await {
+                Ok(Received::Item(change)) => {
+                    self.after = change.revision;
+                    changes.send(Ok(change)).await.ok()?;
+                }
+                Ok(Received::Other(KeyReply::UpTo { revision, .. })) => self.after = self.after.max(revision),
+                Ok(Received::Other(other)) => return Some(lost(format!("unexpected {other:?} in a watch"))),
+                Err(failure) => return Some(failure),
+            }
+            resume.on_progress();
+        }
+    }
 }
+
+type Changes = mpsc::Sender<Result<KeyChange, RequestError>>;
 
 /// Maximum number of changes that a watch buffers until the user reads them.
 const CHANGES: usize = 16;

@@ -100,6 +100,7 @@ mod keys;
 mod locks;
 mod record;
 mod requests;
+mod resume;
 mod session_pool;
 mod snapshots;
 mod status;

@@ -16,7 +16,7 @@ use crate::framing::error::ExchangeError;
 use crate::wire;
 
 /// The receiving half of a snapshot upload or download, which reads blocks and verifies their CRC.
-pub(super) struct Incoming {
+pub(crate) struct Incoming {
     pub(super) link: Arc<Link>,
     recv: quinn::RecvStream,
     /// The number of bytes that have arrived of the block that was read last, or is being read.

@@ -21,7 +21,9 @@ use tokio::time::Instant;
 
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::client::Inner;
-use crate::client::connection::link::{Link, TransportChoice};
+use crate::client::connection::link::Link;
+use crate::client::connection::pool::ConnectionPool;
+use crate::client::resume::{Open, Resume};
 use crate::framing::error::ExchangeError;
 use crate::lock::lock;
 use crate::task;
@@ -29,16 +31,13 @@ use crate::task;
 /// The state of a snapshot download, including what is needed to resume it at another node.
 pub(in crate::client) struct Download {
     inner: Arc<Inner>,
-    /// The only node to download from; `None` allows any node.
-    pub(super) node: Option<String>,
+    resume: Resume,
     pub(in crate::client) info: SnapshotInfo,
     incoming: Option<Incoming>,
     /// Index of the next chunk to fetch. If the serving node is lost, the download resumes at this
     /// chunk.
     chunk: u64,
     digest: BodyDigest,
-    /// The nodes that have failed since the last chunk arrived. A reconnect prefers other nodes.
-    avoid: Vec<String>,
 }
 
 impl fmt::Debug for Download {
@@ -64,10 +63,10 @@ impl Download {
             ));
         }
 
-        let request = GetRequest { name: name.to_owned(), id: None, chunk: 0 };
-        let deadline = Instant::now() + inner.pool.timeout;
-        let (info, incoming) = connect(inner, None, &request, &mut Vec::new(), deadline).await?;
-        Ok(Download { incoming: Some(incoming), ..Download::unopened(inner.clone(), info) })
+        let mut request = GetRequest { name: name.to_owned(), id: None, chunk: 0 };
+        let mut resume = Resume::new(&inner.pool, WANTED, None);
+        let (info, incoming) = resume.connect(&mut request).await?;
+        Ok(Download { resume, incoming: Some(incoming), ..Download::unopened(inner.clone(), info, None) })
     }
 
     /// Opens the saved state of an embedded state machine: see `Client::own_state`. All nodes are
@@ -93,8 +92,8 @@ impl Download {
         while let Some(answer) = asked.join_next().await {
             match answer {
                 Ok(Ok((info, incoming))) if rebuilds_machine(Some(info.offset), min_offset) => {
-                    let unopened = Download::unopened(inner.clone(), info);
-                    return Ok(Some(Download { node: node.map(str::to_owned), incoming: Some(incoming), ..unopened }));
+                    let unopened = Download::unopened(inner.clone(), info, node);
+                    return Ok(Some(Download { incoming: Some(incoming), ..unopened }));
                 }
                 Ok(Ok(_)) => has_machine = true,
                 Ok(Err(failure)) if failure.code == ErrorCode::OutOfRange => {
@@ -139,9 +138,10 @@ impl Download {
     }
 
     /// Prepares a download of the whole snapshot, without connecting. The connection is made at the
-    /// first read.
-    pub(super) fn unopened(inner: Arc<Inner>, info: SnapshotInfo) -> Download {
-        Download { inner, node: None, info, incoming: None, chunk: 0, digest: BodyDigest::default(), avoid: Vec::new() }
+    /// first read, to `node` or to any node.
+    pub(super) fn unopened(inner: Arc<Inner>, info: SnapshotInfo, node: Option<&str>) -> Download {
+        let resume = Resume::new(&inner.pool, WANTED, node);
+        Download { inner, resume, info, incoming: None, chunk: 0, digest: BodyDigest::default() }
     }
 
     pub(in crate::client) fn read(self) -> SnapshotReader {
@@ -174,12 +174,12 @@ impl Download {
     /// Fetches the next chunk of the snapshot, and resumes at another node if the current one
     /// fails.
     async fn next(&mut self) -> Result<Piece, Failure> {
-        let mut deadline = Instant::now() + self.inner.pool.timeout;
+        self.resume.on_progress();
         let mut furthest = 0;
         loop {
             let mut incoming = match self.incoming.take() {
                 Some(incoming) => incoming,
-                None => self.resume(deadline).await?,
+                None => self.reopen().await?,
             };
 
             let link = incoming.link.clone();
@@ -189,35 +189,31 @@ impl Download {
                 () = self.node_is_gone(&link) => Err(link.error(ExchangeError::StaleNode)),
             };
 
-            let lost = match block {
+            let is_lost = block.is_err();
+            let failure = match block {
                 Ok((BlockHead::Chunk { .. }, bytes)) => {
                     self.digest.update(&bytes);
                     self.chunk += 1;
-                    self.avoid.clear();
                     self.incoming = Some(incoming);
                     return Ok(Piece::Chunk(bytes.into()));
                 }
                 Ok((BlockHead::End { .. }, bytes)) => return self.end(&bytes),
                 Ok((BlockHead::Message { .. }, bytes)) => match incoming.decode::<GetAnswer>(&bytes) {
-                    Ok(GetAnswer::Failed(failure)) if may_succeed_elsewhere(&failure) => failure.message,
-                    Ok(GetAnswer::Failed(failure)) => return Err(failure),
-                    Ok(_) => incoming.link.lost("an unexpected second start"),
-                    Err(lost) => lost.to_string(),
+                    Ok(GetAnswer::Failed(failure)) => failure,
+                    Ok(_) => unavailable(incoming.link.lost("an unexpected second start")),
+                    Err(lost) => unavailable(lost.to_string()),
                 },
-                Err(lost) => lost.to_string(),
+                Err(lost) => unavailable(lost.to_string()),
             };
+            tracing::debug!("the download has stopped at chunk {}: {failure}", self.chunk);
 
-            tracing::debug!("{lost}; continuing with chunk {}", self.chunk);
-            self.avoid.push(incoming.link.name.clone());
-
-            // On a slow path, one chunk takes longer than the timeout.
-            if incoming.filled > furthest {
+            // On a slow path, one chunk takes longer than the timeout. The bytes of a node's
+            // failure are no progress.
+            if is_lost && incoming.filled > furthest {
                 furthest = incoming.filled;
-                deadline = Instant::now() + self.inner.pool.timeout;
+                self.resume.on_progress();
             }
-            if Instant::now() >= deadline {
-                return Err(unavailable(lost));
-            }
+            self.resume.on_failure(failure).await?;
         }
     }
 
@@ -226,7 +222,8 @@ impl Download {
     async fn node_is_gone(&self, link: &Link) {
         let received = || link.quic().map_or(0, |connection| connection.stats().frame_rx.stream);
         loop {
-            let _stale = self.inner.pool.unless_node_is_stale(link, self.node.as_deref(), pending::<()>()).await;
+            let _stale =
+                self.inner.pool.unless_node_is_stale(link, self.resume.pinned.as_deref(), pending::<()>()).await;
 
             let received_before = received();
             tokio::time::sleep(STALE_SILENCE + link.slack()).await;
@@ -237,10 +234,9 @@ impl Download {
     }
 
     /// Requests the rest of the snapshot, starting at the first missing chunk.
-    async fn resume(&mut self, deadline: Instant) -> Result<Incoming, Failure> {
-        let request = GetRequest { name: self.info.name.clone(), id: Some(self.info.id), chunk: self.chunk };
-        let node = self.node.as_deref();
-        let (info, incoming) = connect(&self.inner, node, &request, &mut self.avoid, deadline).await?;
+    async fn reopen(&mut self) -> Result<Incoming, Failure> {
+        let mut request = GetRequest { name: self.info.name.clone(), id: Some(self.info.id), chunk: self.chunk };
+        let (info, incoming) = self.resume.connect(&mut request).await?;
         if (info.id, info.bytes, info.digest) != (self.info.id, self.info.bytes, self.info.digest) {
             let message = format!("node {} sent another snapshot than the requested one", incoming.link.name);
             return Err(Failure::refused(ErrorCode::Internal, message));
@@ -262,23 +258,17 @@ impl Download {
     }
 }
 
-fn may_succeed_elsewhere(failure: &Failure) -> bool {
-    matches!(
-        failure.code,
-        ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Damaged | ErrorCode::Unauthenticated
-    )
-}
-
 /// Requests the newest saved state of the state machine embedded in `node`. Keeps polling while the
 /// node is still writing that state.
 async fn ask_for_state(inner: Arc<Inner>, node: String, min_offset: u64) -> Result<(SnapshotInfo, Incoming), Failure> {
-    let request = GetRequest { name: String::new(), id: None, chunk: 0 };
+    let mut request = GetRequest { name: String::new(), id: None, chunk: 0 };
     // If the node offers a state before `min_offset`, ask once more. A state machine with its own
     // store may first offer an older state that it wrote for another request.
     let mut may_be_outdated = true;
     loop {
-        let deadline = Instant::now() + inner.pool.timeout.min(ACCEPT_TIMEOUT);
-        match connect(&inner, Some(&node), &request, &mut Vec::new(), deadline).await {
+        let mut resume = Resume::new(&inner.pool, "its state", Some(&node));
+        resume.deadline = Some(Instant::now() + inner.pool.timeout.min(ACCEPT_TIMEOUT));
+        match resume.connect(&mut request).await {
             Ok((info, _)) if info.offset < min_offset && may_be_outdated => may_be_outdated = false,
             Err(failure) if failure.number(WRITING_STATE).is_some() => tokio::time::sleep(STATE_POLL).await,
             answer => return answer,
@@ -289,64 +279,31 @@ async fn ask_for_state(inner: Arc<Inner>, node: String, min_offset: u64) -> Resu
 /// How often a client polls a node that is still writing the saved state of its state machine.
 const STATE_POLL: Duration = Duration::from_millis(250);
 
-/// Requests the snapshot from `node`, or from any node, with retries until `deadline`. Adds the
-/// nodes that fail to `avoid`.
-fn connect<'a>(
-    inner: &'a Arc<Inner>,
-    node: Option<&'a str>,
-    request: &'a GetRequest,
-    avoid: &'a mut Vec<String>,
-    deadline: Instant,
-) -> BoxFuture<'a, Result<(SnapshotInfo, Incoming), Failure>> {
-    Box::pin(async move {
-        let pool = &inner.pool;
-        let message = encode(request)?;
-        let mut last_failure = None;
+impl Open for GetRequest {
+    type Stream = (SnapshotInfo, Incoming);
 
-        loop {
-            let mut asked = None;
-            let attempt = async {
-                let link = match node {
-                    Some(node) => pool.link_to(node).await?,
-                    None => {
-                        pool.any_link_for(TransportChoice::Quic, |name| avoid.iter().any(|other| other == name)).await?
-                    }
-                };
-                asked = Some(link.name.clone());
+    fn open<'a>(
+        &'a mut self,
+        pool: &'a ConnectionPool,
+        link: Arc<Link>,
+    ) -> BoxFuture<'a, Result<Self::Stream, Failure>> {
+        Box::pin(async move {
+            let message = encode(self)?;
+            let link = pool.dedicated_link(&link).await?;
+            let (mut send, mut incoming) = open(link, StreamKind::GetSnapshot, &message).await?;
+            // Fails only if the node has stopped the stream. The node's answer, which is read next,
+            // gives the reason.
+            let _ = send.finish();
 
-                let link = pool.dedicated_link(&link).await?;
-                let (mut send, mut incoming) = open(link, StreamKind::GetSnapshot, &message).await?;
-                // Fails only if the node has stopped the stream. The node's answer, which is read
-                // next, gives the reason.
-                let _ = send.finish();
-
-                match tokio::time::timeout(ACCEPT_TIMEOUT, incoming.message::<GetAnswer>()).await {
-                    Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
-                    Ok(Ok(GetAnswer::Failed(failure))) => Err(failure),
-                    Ok(Ok(_)) => Err(unavailable(incoming.link.lost("an unexpected answer"))),
-                    Ok(Err(lost)) => Err(unavailable(lost.to_string())),
-                    Err(_) => Err(unavailable(incoming.link.lost("no answer"))),
-                }
-            };
-
-            match tokio::time::timeout_at(deadline, attempt).await {
-                Ok(Ok(opened)) => return Ok(opened),
-                Ok(Err(failure)) if may_succeed_elsewhere(&failure) => last_failure = Some(failure),
-                Ok(Err(failure)) => return Err(failure),
-                Err(_) => {}
+            match tokio::time::timeout(ACCEPT_TIMEOUT, incoming.message::<GetAnswer>()).await {
+                Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
+                Ok(Ok(GetAnswer::Failed(failure))) => Err(failure),
+                Ok(Ok(_)) => Err(unavailable(incoming.link.lost("an unexpected answer"))),
+                Ok(Err(lost)) => Err(unavailable(lost.to_string())),
+                Err(_) => Err(unavailable(incoming.link.lost("no answer"))),
             }
-
-            if let Some(name) = asked {
-                avoid.push(name);
-                if pool.names().iter().all(|name| avoid.contains(name)) {
-                    // Every node has failed once. Clears the list of nodes to avoid, because some
-                    // of them may have recovered.
-                    avoid.clear();
-                }
-            }
-            pool.before_retry(deadline, || last_failure.take().unwrap_or_else(|| pool.timed_out(false))).await?;
-        }
-    })
+        })
+    }
 }
 
 /// Reads the body of a snapshot, as an [`AsyncRead`].
@@ -434,10 +391,11 @@ impl SnapshotItem {
     #[must_use]
     pub fn reader(&self) -> SnapshotReader {
         let opened = lock(&self.opened).take();
-        opened.unwrap_or_else(|| Download::unopened(self.inner.clone(), self.info.clone())).read()
+        opened.unwrap_or_else(|| Download::unopened(self.inner.clone(), self.info.clone(), None)).read()
     }
 }
 
+const WANTED: &str = "the snapshot";
 /// Number of snapshot chunks that a download fetches before the user reads them.
 const CHUNKS_AHEAD: usize = 1;
 /// How long a node may take to accept a download. The node must first ask the leader which snapshot

@@ -119,9 +119,7 @@ impl Client {
     /// began. A download that has begun can finish, as long as the node that serves it stays up.
     #[must_use]
     pub fn read_snapshot(&self, info: SnapshotInfo, node: Option<&str>) -> SnapshotReader {
-        let mut download = Download::unopened(self.inner.clone(), info);
-        download.node = node.map(str::to_owned);
-        download.read()
+        Download::unopened(self.inner.clone(), info, node).read()
     }
 
     /// All snapshots, sorted by name. A name is listed twice if it has both a committed snapshot
