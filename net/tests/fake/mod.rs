@@ -14,9 +14,9 @@ use graven_net::client::{Client, ClientConfig, ConnectError};
 use graven_net::protocol::snapshot::CHUNK_BYTES;
 use graven_net::server::{
     Ack, AppendReply, BackupHead, BackupRequest, Bounds, Busy, Caller, ErrorCode, Failure, Feed, FeedItem, GetRequest,
-    LeaderView, MemberReport, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Opened, OpenedBackup,
-    OpenedSnapshot, PutAnswer, PutRequest, Rejection, Request, Response, Server, ServerConfig, Service, SnapshotBody,
-    SnapshotInfo, SnapshotSink, Start, SubscribeRequest,
+    KeyPage, KeyRange, LeaderView, MemberReport, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Opened,
+    OpenedBackup, OpenedSnapshot, PutAnswer, PutRequest, Rejection, Request, Response, Server, ServerConfig, Service,
+    SnapshotBody, SnapshotInfo, SnapshotSink, Start, SubscribeRequest,
 };
 use graven_net::tls::{Authority, Role, TlsFiles, TlsIdentity};
 use graven_test_support::watch;
@@ -72,6 +72,9 @@ pub(crate) struct World {
     pub(crate) first_offset: u64,
     pub(crate) term: u64,
     pub(crate) leader: Option<String>,
+    /// No majority confirms the leader, so linearizable reads of the bounds fail.
+    pub(crate) is_leader_deposed: bool,
+    pub(crate) linearizable_reads: u64,
     pub(crate) sessions: HashMap<u64, BTreeMap<u64, Ack>>,
     pub(crate) opened: u64,
     pub(crate) duplicates: u64,
@@ -208,6 +211,7 @@ impl Service for Node {
         }
         let mut world = self.world.lock().unwrap();
         let leads = world.leader.as_ref() == Some(&self.name);
+        world.linearizable_reads += u64::from(matches!(request, Request::Bounds { linearizable: true }));
         match request {
             Request::OpenSession if leads => {
                 world.opened += 1;
@@ -222,6 +226,9 @@ impl Service for Node {
             }
             Request::CreateStream { .. } if leads => Response::StreamOpened { id: 1, is_new: true },
             Request::OpenSession | Request::Transfer { .. } => Response::NotLeader(world.view()),
+            Request::Bounds { linearizable: true } if world.is_leader_deposed => {
+                Response::Failed(Failure::refused(ErrorCode::Unavailable, "no majority answers"))
+            }
             Request::Bounds { .. } => Response::Bounds(Bounds {
                 first_offset: world.first_offset,
                 next_offset: world.payloads.len() as u64,
@@ -234,6 +241,14 @@ impl Service for Node {
             }
             Request::NodeStatus => Response::NodeStatus(Box::new(self.report(&world, leads))),
             other => Response::Failed(Failure::refused(ErrorCode::Usage, format!("unexpected {other:?}"))),
+        }
+    }
+
+    /// The store is at revision 7 and empty. Watches are accepted, and then fail.
+    async fn keys(&self, range: KeyRange) -> Result<KeyPage, Failure> {
+        match range {
+            KeyRange::Changes { .. } => Err(Failure::refused(ErrorCode::Unavailable, "this node lags")),
+            _ => Ok(KeyPage { items: Vec::new(), revision: 7, next: None }),
         }
     }
 
@@ -484,6 +499,12 @@ impl Cluster {
 
     pub(crate) fn elect(&self, leader: Option<&str>) {
         elect(&self.world, leader);
+    }
+
+    /// Makes all nodes announce `leader` in `term`, which may be an earlier one.
+    pub(crate) fn return_to(&self, term: u64, leader: &str) {
+        self.world.lock().unwrap().term = term - 1;
+        self.elect(Some(leader));
     }
 
     /// Makes all nodes report the address of node `to` for node `name`.

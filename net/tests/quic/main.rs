@@ -36,6 +36,8 @@ mod local;
 #[cfg(feature = "peer")]
 mod long_path;
 #[cfg(feature = "peer")]
+mod lower_term;
+#[cfg(feature = "peer")]
 mod over_tcp;
 #[cfg(feature = "peer")]
 mod peer;
@@ -44,3 +46,5 @@ mod snapshots;
 #[cfg(feature = "peer")]
 mod tcp_port;
 mod tls;
+#[cfg(feature = "peer")]
+mod watch;

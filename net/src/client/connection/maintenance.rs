@@ -1,5 +1,5 @@
 //! The pool's background work: keeps the leader and a standby connected, follows the nodes'
-//! announcements, and reloads the certificate.
+//! announcements, forgets an outdated term, and reloads the certificate.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -29,6 +29,7 @@ impl ConnectionPool {
             loop {
                 self.runtime.next_pulse().await;
                 self.maybe_reconnect_after_pause();
+                self.maybe_forget_term();
             }
         };
         tokio::join!(renewals, pulses, self.keep_connected());

@@ -4,6 +4,7 @@ pub(crate) mod dial;
 pub(crate) mod known_nodes;
 pub(crate) mod leader;
 pub(crate) mod link;
+pub(crate) mod lower_term;
 pub(crate) mod maintenance;
 pub(crate) mod pool;
 pub(crate) mod probe;

@@ -45,7 +45,8 @@ pub(crate) struct ConnectionPool {
     pub(crate) runtime: ClientRuntime,
     pub(crate) budgets: Budgets,
     pub(crate) nodes: Mutex<KnownNodes>,
-    /// The leader of the highest term that any node has announced.
+    /// The leader of the highest term that any node has announced, unless the cluster has
+    /// [lost that term](super::lower_term).
     pub(crate) view: watch::Sender<LeaderView>,
     /// Notified when a connection is made or lost, or a node is discovered.
     pub(crate) changed: Notify,
