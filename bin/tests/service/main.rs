@@ -10,6 +10,7 @@ mod bare_cluster;
 mod common;
 
 mod busy;
+mod cold_copy;
 mod consumers;
 mod extremes;
 mod findings;

@@ -1,9 +1,10 @@
 //! Named streams: subsequences of the log, with offsets of their own.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use futures_core::future::BoxFuture;
+use graven_frame::GroupHeaderSpec;
 use graven_protocol::append::Ack;
 use graven_protocol::archive::{CreateCompacted, SetCompacted};
 use graven_protocol::feed::Start;
@@ -20,6 +21,7 @@ use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 
 use super::append::batch::{Batch, IntoBatch};
+use super::append::cached_id::CachedId;
 use super::append::conditional::SendPermit;
 use super::append::session::Conditions;
 use super::append::{Answer, Append};
@@ -29,12 +31,14 @@ use super::requests::call::if_supported;
 use super::{
     AppendError, AppendOptions, Appender, Client, Inner, RequestError, StreamCursor, Work, WorkOptions, unexpected,
 };
+use crate::task;
 
 /// A handle to a named stream. Its records are numbered from 0, and a subscription to it delivers
 /// only its records.
 ///
 /// Made by [`Client::stream`]. The handle caches the stream's id at the first append. If the stream
-/// is removed and created again, get a new handle.
+/// is removed and created again, get a new handle. If a return to a cold copy has lost the stream,
+/// the handle finds or creates it again, as a new handle would.
 #[derive(Debug, Clone)]
 pub struct NamedStream {
     inner: Arc<Inner>,
@@ -47,7 +51,7 @@ struct Shared {
     /// The topic and the number that were passed to [`Client::partition`].
     partition: Option<(String, u32)>,
     /// The stream's id, cached by the first append or by [`NamedStream::create`].
-    id: OnceLock<u64>,
+    id: CachedId,
     /// The queue that keeps this handle's calls in order while the stream's id is looked up.
     opening: Arc<Queue>,
     /// The id of the stream that this handle has last created for an append; 0 if there is none.
@@ -143,7 +147,7 @@ impl Client {
 impl NamedStream {
     fn new(client: &Client, name: String, partition: Option<(String, u32)>) -> NamedStream {
         let shared =
-            Shared { name, partition, id: OnceLock::new(), opening: Queue::new(1), created: AtomicU64::new(0) };
+            Shared { name, partition, id: CachedId::default(), opening: Queue::new(1), created: AtomicU64::new(0) };
         NamedStream { inner: client.inner.clone(), shared: Arc::new(shared) }
     }
 
@@ -183,9 +187,8 @@ impl NamedStream {
     /// 6; `forbidden`.
     pub async fn create(&self, attributes: StreamAttributes) -> Result<bool, RequestError> {
         let (id, is_new) = self.open(attributes).await?;
-        // `set` fails if the handle already has a stream id. The handle then keeps referring to
-        // that earlier stream.
-        let _ = self.shared.id.set(id);
+        // A handle that already has a stream id keeps referring to that earlier stream.
+        self.shared.id.on_seen(id);
         Ok(is_new)
     }
 
@@ -258,7 +261,7 @@ impl NamedStream {
             Some(id) => (id, false),
             None => self.inner.run(create).await?,
         };
-        let _ = self.shared.id.set(id);
+        self.shared.id.on_seen(id);
         Ok(is_new)
     }
 
@@ -425,8 +428,11 @@ impl NamedStream {
     }
 
     pub(super) async fn existing(&self) -> Result<StreamInfo, RequestError> {
-        let none = || Failure::refused(ErrorCode::NotFound, format!("there is no stream {:?}", self.shared.name));
-        self.info().await?.ok_or_else(|| none().into())
+        self.info().await?.ok_or_else(|| self.missing().into())
+    }
+
+    fn missing(&self) -> Failure {
+        Failure::refused(ErrorCode::NotFound, format!("there is no stream {:?}", self.shared.name))
     }
 
     async fn change(&self, request: &Request) -> Result<(), RequestError> {
@@ -439,7 +445,7 @@ impl NamedStream {
     /// Binds a new handle to the existing stream with this id, so that appending through the handle
     /// never creates a stream.
     pub(super) fn with_id(self, id: u64) -> NamedStream {
-        let _ = self.shared.id.set(id);
+        self.shared.id.on_seen(id);
         self
     }
 
@@ -473,7 +479,7 @@ impl NamedStream {
     /// stream if necessary, unless appending `batch` would be refused.
     pub(super) async fn mark(&self, batch: &Batch, options: AppendOptions) -> Result<StreamMark, Failure> {
         let id = match self.shared.id.get() {
-            Some(id) => *id,
+            Some(id) => id,
             None => self.open_in_turn(Some(self.check_first(batch, options).await?)).await?,
         };
         Ok(StreamMark { id, name: self.name().into() })
@@ -487,11 +493,11 @@ impl NamedStream {
         let open = async move {
             let _place = opening.await;
             let id = match (stream.shared.id.get(), append) {
-                (Some(id), _) => *id,
+                (Some(id), _) => return Ok(id),
                 (None, Some(append)) => stream.open_for(append).await?,
                 (None, None) => stream.open(StreamAttributes::default()).await?.0,
             };
-            Ok(*stream.shared.id.get_or_init(|| id))
+            Ok(stream.shared.id.on_seen(id))
         };
         self.inner.pool.call(Box::pin(open)).await
     }
@@ -533,16 +539,42 @@ impl NamedStream {
     /// # Cancel safety
     /// As [`Client::append_with`].
     pub async fn append_with(&self, records: impl IntoBatch, options: AppendOptions) -> Result<Ack, AppendError> {
-        let batch = records.into_batch().check(self.inner.max_record_bytes())?;
-        if options == AppendOptions::default() && self.shared.id.get().is_some() && self.shared.opening.has_room() {
-            return Ok(self.inner.acknowledged(self.submit(batch)?).await?);
+        let mut batch = records.into_batch().check(self.inner.max_record_bytes())?;
+        let Some(id) = self.shared.id.get() else { return Ok(self.append_once(batch, options).await?) };
+
+        // The records are kept for a second attempt, except on the hot path of a busy handle.
+        let mut spare = None;
+        if !self.shared.id.is_recent() {
+            batch = Batch::of_group(spare.insert(batch.seal(GroupHeaderSpec::default())));
         }
-        Ok(self.inner.pool.call(self.line_up(batch, options)).await?)
+
+        let failure = match self.append_once(batch, options).await {
+            Err(failure) if failure.code == ErrorCode::NotFound => failure,
+            answer => return Ok(answer?),
+        };
+        let is_lost = task::boxed(self.shared.id.maybe_forget(id, &self.inner)).await.unwrap_or(false);
+        match spare.filter(|_| is_lost) {
+            Some(records) => Ok(self.append_once(Batch::of_group(&records), options).await?),
+            None => Err(failure.into()),
+        }
     }
 
-    /// Lines up an unconditional append on a handle that has its stream's id.
+    async fn append_once(&self, batch: Batch, options: AppendOptions) -> Result<Ack, Failure> {
+        let is_direct = options == AppendOptions::default() && self.shared.opening.has_room();
+        let Some(id) = self.shared.id.get().filter(|_| is_direct) else {
+            return self.inner.pool.call(self.line_up(batch, options)).await;
+        };
+
+        let answer = self.inner.submit(self.addressed(id, batch, options)?)?;
+        let ack = self.inner.acknowledged(answer).await?;
+        self.shared.id.on_seen(id);
+        Ok(ack)
+    }
+
+    /// Lines up an unconditional append on a handle that was [bound](NamedStream::with_id) to its
+    /// stream.
     pub(super) fn submit(&self, batch: Batch) -> Result<Answer, Failure> {
-        let id = *self.shared.id.get().expect("the caller has opened the stream");
+        let id = self.shared.id.get().ok_or_else(|| self.missing())?;
         self.inner.submit(self.addressed(id, batch, AppendOptions::default())?)
     }
 
@@ -579,11 +611,11 @@ impl NamedStream {
         batch: Batch,
         options: AppendOptions,
     ) -> Result<Ack, Failure> {
-        let known = self.shared.id.get().copied();
+        let known = self.shared.id.get();
         let id = if let Some(id) = known { id } else { self.open_for_batch(&batch, options).await? };
         let is_new = known.is_none() && self.shared.created.load(Ordering::Relaxed) == id;
-        if !is_new {
-            let _ = self.shared.id.set(id);
+        if known.is_none() && !is_new {
+            self.shared.id.on_seen(id);
         }
 
         // A conditional append is ordered by its `SendPermit`, so it must not hold up plain ones.
@@ -603,7 +635,7 @@ impl NamedStream {
         note_answer(&answer);
 
         match &answer {
-            Ok(_) => drop(self.shared.id.set(id)),
+            Ok(_) => _ = self.shared.id.on_seen(id),
             Err(failure) if is_new && failure.outcome == Outcome::Refused => self.undo_creation().await,
             Err(_) => {}
         }
@@ -617,6 +649,10 @@ impl NamedStream {
     /// # Errors
     /// As [`Client::appender`].
     pub async fn appender(&self) -> Result<Appender, AppendError> {
+        if let Some(id) = self.shared.id.get().filter(|_| !self.shared.id.is_recent()) {
+            self.shared.id.maybe_forget(id, &self.inner).await?;
+        }
+
         let mark = StreamMark { id: self.open_in_turn(None).await?, name: self.name().into() };
         let session = self.inner.sessions.open().await?;
         Ok(Appender::new(self.inner.clone(), session, Some(mark)))

@@ -38,6 +38,18 @@ impl Operation for CheckPosition {
     type Reply = ();
 }
 
+/// Asks how many milliseconds ago the cluster was last restored, recovered or returned to a cold
+/// copy; `None` if it never was. Linearizable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryAge;
+
+impl Operation for HistoryAge {
+    const NAME: &'static str = "positions.history_age";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Option<u64>;
+}
+
 /// A record's id, written `OFFSET-TIMESTAMP`. The timestamp is included because offsets are reused
 /// after a stream is dropped or a backup is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -2,6 +2,7 @@
 
 pub(crate) mod appender;
 pub(crate) mod batch;
+pub(crate) mod cached_id;
 pub(crate) mod conditional;
 pub(crate) mod lane;
 pub(crate) mod merged;

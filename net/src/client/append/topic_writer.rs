@@ -7,12 +7,11 @@ use graven_frame::GroupHeaderSpec;
 use graven_protocol::append::Ack;
 use graven_protocol::partitioner::{FindPartitions, FoundPartitions, missing_partition, partition_for_key};
 use graven_protocol::record_fields::RecordFields;
-use graven_protocol::topics::partition_name;
 use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::time::Instant;
 
 use crate::client::calls::queue::Queue;
-use crate::client::{AppendError, AppendOptions, Batch, Client, IntoBatch, NamedStream};
+use crate::client::{AppendError, AppendOptions, Batch, Client, IntoBatch, NamedStream, since_boot};
 use crate::lock::lock;
 
 /// Appends to a topic. Made by [`Client::topic_writer`].
@@ -43,8 +42,10 @@ struct PartitionCache {
 /// The last successful request for a topic's partitions.
 #[derive(Debug, Clone, Copy)]
 struct Lookup {
-    /// The stream id of partition 0.
-    topic_id: u64,
+    /// The stream id of the last partition. It differs in any other topic of the same name.
+    last_id: u64,
+    /// When the reply came, by [`since_boot`].
+    seen: Duration,
     expires: Instant,
 }
 
@@ -200,27 +201,43 @@ impl TopicWriter {
     /// Refreshes the cached list of partitions. A missing topic is created for the append `first`.
     async fn refresh(&self, first: Option<(&Batch, AppendOptions)>) -> Result<(), Failure> {
         let asked = Instant::now();
-        let skip = lock(&self.cache).partitions.len() as u32;
-        let find = FindPartitions { topic: self.name.to_string(), skip };
-        let mut found = self.client.inner.run(&find).await?;
-        if let Some((batch, options)) = first.filter(|_| found.is_none() && skip == 0) {
-            self.creator.open_for_batch(batch, options).await?;
-            found = self.client.inner.run(&find).await?;
+        let mut known = lock(&self.cache).lookup;
+        // The last known partition is listed again, to show that the topic is still the same.
+        let mut skip = lock(&self.cache).partitions.len().saturating_sub(1) as u32;
+        let mut found = self.find(skip).await?;
+
+        if let Some(Lookup { last_id, seen, .. }) = known
+            && found.as_ref().and_then(|found| found.ids.first()) != Some(&last_id)
+        {
+            if !self.client.inner.is_restored_since(seen).await? {
+                return Err(Failure::refused(ErrorCode::NotFound, format!("the topic {:?} was dropped", self.name)));
+            }
+
+            // The topic, or its last partitions, were lost with the end of the log.
+            known = None;
+            skip = 0;
+            found = self.find(skip).await?;
         }
 
-        let mut cache = lock(&self.cache);
-        let is_same = |found: &FoundPartitions| cache.lookup.is_none_or(|lookup| lookup.topic_id == found.id);
-        let Some(FoundPartitions { id, ids, .. }) = found.filter(is_same) else {
-            return Err(match cache.lookup {
-                Some(_) => Failure::refused(ErrorCode::NotFound, format!("the topic {:?} was dropped", self.name)),
-                None => missing_partition(&self.name, 0, 0),
-            });
-        };
+        if let Some((batch, options)) = first.filter(|_| found.is_none()) {
+            self.creator.open_for_batch(batch, options).await?;
+            found = self.find(skip).await?;
+        }
+        let ids = found.map(|found| found.ids).unwrap_or_default();
+        let &last_id = ids.last().ok_or_else(|| missing_partition(&self.name, 0, 0))?;
 
-        let stream = |(number, id)| self.client.stream(&partition_name(&self.name, number)).with_id(id);
-        cache.partitions.extend((skip..).zip(ids).map(stream));
-        cache.lookup = Some(Lookup { topic_id: id, expires: asked + cache_time(asked.elapsed()) });
+        let mut cache = lock(&self.cache);
+        if known.is_none() {
+            cache.partitions.clear();
+        }
+        let new = (skip..).zip(ids).skip(usize::from(known.is_some()));
+        cache.partitions.extend(new.map(|(number, id)| self.client.partition(&self.name, number).with_id(id)));
+        cache.lookup = Some(Lookup { last_id, seen: since_boot(), expires: asked + cache_time(asked.elapsed()) });
         Ok(())
+    }
+
+    async fn find(&self, skip: u32) -> Result<Option<FoundPartitions>, Failure> {
+        self.client.inner.run(&FindPartitions { topic: self.name.to_string(), skip }).await
     }
 }
 

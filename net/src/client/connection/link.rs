@@ -12,6 +12,7 @@ use std::time::Duration;
 use graven_protocol::first_append::CreateForAppend;
 use graven_protocol::operation::{self, Operation as _};
 use graven_protocol::partitioner::FindPartitions;
+use graven_protocol::positions::HistoryAge;
 use graven_protocol::stream_retention::CreateStream;
 use graven_protocol::{CLOSE_DONE, LeaderView, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, Request, Response, StreamKind};
 use tokio::sync::watch;
@@ -230,7 +231,7 @@ impl TransportChoice {
 
     /// Like [`TransportChoice::of_request`], for an encoded operation.
     pub(crate) fn of_operation(envelope: &[u8]) -> TransportChoice {
-        let names = [CreateStream::NAME, CreateForAppend::NAME, FindPartitions::NAME];
+        let names = [CreateStream::NAME, CreateForAppend::NAME, FindPartitions::NAME, HistoryAge::NAME];
         let precedes_appends = operation::open(envelope).is_some_and(|(name, _)| names.contains(&name));
         if precedes_appends && envelope.len() <= MAX_REQUEST_BYTES {
             TransportChoice::Any

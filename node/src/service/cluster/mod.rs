@@ -1,4 +1,5 @@
-//! Membership, leadership and zones.
+//! Membership, leadership, zones and the history of the log.
 
+mod history;
 pub(crate) mod members;
 pub(crate) mod zones;

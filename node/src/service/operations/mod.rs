@@ -47,6 +47,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<topics::CreateTopic>(),
     entry::<keys::ApplyChanges>(),
     entry::<graven_protocol::positions::CheckPosition>(),
+    entry::<graven_protocol::positions::HistoryAge>(),
     entry::<receipts::FindEvidence>(),
     entry::<receipts::IssueReceipt>(),
     entry::<receipts::ListChains>(),
