@@ -128,7 +128,7 @@ def queue(cluster: Cluster) -> Iterator[int]:
             yield cluster.count * RECORD_BYTES
 
         end = json.loads(cluster.must("stream", "info", "jobs", "--json"))["next_offset"]
-        cluster.must("cursor", "advance", "worker", str(end), "--stream=jobs")
+        cluster.must("cursor", "set", "worker", str(end), "--stream=jobs")
 
 
 def scheduled(cluster: Cluster) -> Iterator[int]:

@@ -54,6 +54,12 @@ impl Done {
         self.status.code().unwrap_or(-1)
     }
 
+    /// The id of the only record that `graven read --format json` has printed.
+    pub(crate) fn record_id(&self) -> String {
+        let record: Value = serde_json::from_slice(&self.stdout).expect("one record in JSON");
+        record["id"].as_str().expect("an id").to_owned()
+    }
+
     pub(crate) fn text(&self) -> String {
         String::from_utf8(self.stdout.clone()).expect("stdout is UTF-8")
     }

@@ -237,7 +237,7 @@ fn records_that_the_leader_cannot_read_go_back_to_their_queue() {
     let files: Vec<_> = archive_files(&data(&dev, "n1")).into_iter().map(|path| (aside(&path), path)).collect();
     files.iter().for_each(|(aside, path)| std::fs::rename(path, aside).expect("is moved"));
     dev.start_node("n1");
-    dev.run(&["cursor", "advance", "billing", "0", "--stream", "orders"]).expect(0);
+    dev.run(&["cursor", "set", "billing", "0", "--stream", "orders"]).expect(0);
     let take = format!("localhost:{}/v1/work/billing?stream=orders&max=1000&lease=1h", dev.base_port + 2);
     let answer = finish(isolated("curl").args(["-s", "-X", "POST", &take]), b"").text();
     assert!(answer.contains(r#""outcome":"unknown""#), "{answer}");
@@ -357,7 +357,7 @@ fn a_lost_file_affects_only_its_streams_and_goes_with_them() {
     }
     dev.run_with(&["append", "--stream", "dropped"], &lines(0, 10)).expect(0);
     for stream in ["dropped", "trimmed"] {
-        dev.run(&["cursor", "advance", "billing", "1", "--stream", stream]).expect(0);
+        dev.run(&["cursor", "set", "billing", "1", "--stream", stream]).expect(0);
     }
     dev.run_with(&["append", "--stream", "traces", "--batch", "50"], &junk_lines(6000)).expect(0);
     dev.run(&["stream", "drop", "traces"]).expect(0);

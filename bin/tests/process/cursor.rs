@@ -210,3 +210,28 @@ fn the_fence_is_seen_by_readers_and_set_by_admins() {
     assert_eq!(dev.run(&["fence", "get"]).expect(0).text(), "7\n");
     assert_eq!(fenced(&dev, 6), Err(ErrorCode::Fenced));
 }
+
+#[test]
+fn a_cursor_command_does_not_take_one_stream_or_the_log_for_another() {
+    let dev = Dev::start(1, &[]);
+    let run = |line: &str| dev.run(&Vec::from_iter(line.split(' ')));
+    let first_id = |source: &str| run(&format!("read --count 1 --format json {source}")).record_id();
+    dev.run_with(&["append", "--stream", "orders"], b"old\n").expect(0);
+    let dropped = first_id("--stream orders");
+    run(&format!("cursor advance report {dropped} --stream orders")).expect(0);
+    assert_eq!(run("cursor get report --stream orders").text(), "1\n");
+
+    let said = run("cursor set report start").expect(2).stderr;
+    assert!(said.contains("--stream orders"), "{said}");
+    get(&dev, "report").expect(4);
+    run(&format!("cursor advance report {}", first_id("--from 0"))).expect(0);
+    stands_at(&dev, "report", 1);
+    run("cursor set report start").expect(0);
+    run("cursor advance report 0-1").expect(4);
+
+    run("stream drop orders").expect(0);
+    dev.run_with(&["append", "--stream", "orders"], b"new\nnewer\n").expect(0);
+    run(&format!("cursor advance report {dropped} --stream orders")).expect(4);
+    run("cursor advance report 1 --stream orders").expect(4);
+    assert_eq!(run("read --stream orders --cursor report").text(), "new\nnewer\n");
+}

@@ -92,7 +92,7 @@ fn check_hanging(dev: &mut Dev, minio: &Minio) {
     dev.resume(&[]).expect("starts");
     dev.run_with(&["append", "--stream", "recent"], b"new\n").expect(0);
     assert_eq!(fetch(dev, [("events", 0), ("recent", 0)]), [(0, false), (0, true)]);
-    dev.run(&["cursor", "advance", "slow", "0", "--stream", "events"]).expect(0);
+    dev.run(&["cursor", "set", "slow", "0", "--stream", "events"]).expect(0);
     dev.run(&["stream", "info", "events", "--timeout", "8s"]).expect(0);
     signal(minio.process_id(), Signal::CONT);
     assert_eq!(fetch(dev, [("events", 0), ("recent", 1)]), [(0, true), (0, false)]);

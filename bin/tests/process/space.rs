@@ -66,7 +66,7 @@ fn a_queue_that_has_filled_the_disk_is_named_and_drains_without_an_operator() {
     let other = Caller::new(&bare, "other", &["--role", "append", "--only", "other"]);
     other.run(&["stream", "create", "other"], b"").expect(0);
     bare.run(&["stream", "create", "jobs", "--keep", "until-read"], b"").expect(0);
-    bare.run(&["cursor", "advance", "billing", "0", "--stream", "jobs"], b"").expect(0);
+    bare.run(&["cursor", "set", "billing", "0", "--stream", "jobs"], b"").expect(0);
 
     let append = ["append", "--stream", "jobs", "--chunk", "50000", "--batch", "1"];
     let said = bare.run(&append, &noise(30 << 20)).expect(4).stderr;
@@ -176,12 +176,13 @@ fn a_reader_cannot_make_a_stream_delete_records() {
     let consumer = Caller::new(&bare, "consumer", &["--role", "read", "--read", "jobs", "--cursor", "billing"]);
     bare.run(&["stream", "create", "jobs", "--keep", "until-read"], b"").expect(0);
     bare.run(&["append", "--stream", "jobs"], b"one\ntwo\n").expect(0);
-    let advance = |by: &Caller, name, offset| by.run(&["cursor", "advance", name, offset, "--stream", "jobs"], b"");
+    let advance = |by: &Caller, name, to| by.run(&["cursor", "advance", name, to, "--stream", "jobs"], b"");
+    let first = bare.run(&["read", "--stream", "jobs", "--count", "1", "--format", "json"], b"").record_id();
 
-    advance(&reader, "own", "1").expect(5);
-    advance(&consumer, "billing", "1").expect(0);
+    advance(&reader, "own", first.as_str()).expect(5);
+    advance(&consumer, "billing", &first).expect(0);
     advance(&reader, "billing", "2").expect(5);
-    advance(&reader, "own", "1").expect(0);
+    advance(&reader, "own", &first).expect(0);
     advance(&reader, "own", "2").expect(0);
 }
 

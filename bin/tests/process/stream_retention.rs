@@ -205,7 +205,7 @@ fn records_stay_for_a_time_after_they_were_read() {
     for (stream, time) in [("long", "1h"), ("short", "1s")] {
         dev.run(&["stream", "create", stream, "--keep-read", time]).expect(0);
         dev.run_with(&["append", "--stream", stream], numbers(0, 10).as_bytes()).expect(0);
-        dev.run(&["cursor", "advance", "billing", "6", "--stream", stream]).expect(0);
+        dev.run(&["cursor", "set", "billing", "6", "--stream", stream]).expect(0);
     }
     wait_for_first(&dev, "short", 6);
     let long = json_of(&dev, &["stream", "info", "long"]);

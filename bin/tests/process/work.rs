@@ -218,7 +218,7 @@ fn an_oversized_record_is_named_by_its_worker_and_fails_every_run_of_its_dead_le
     }
 
     // Another queue passes the same dead letter, but has lost nothing.
-    dev.run(&["cursor", "advance", "audit", "1", "--stream", "orders"]).expect(0);
+    dev.run(&["cursor", "set", "audit", "1", "--stream", "orders"]).expect(0);
     dev.run(&["work", "orders", "--cursor", "audit", "--failed", "--", "true"]).expect(0);
 
     dev.run(&["stream", "drop", "orders/failed/failed"]).expect(0);
@@ -244,7 +244,7 @@ fn dead_letters_are_stored_under_a_long_name_and_a_killed_run_leaves_them_unhand
     let (dev, dir) = (Dev::start(1, &[]), tempfile::tempdir().expect("a directory"));
     let stream = "é".repeat(255);
     dev.run_with(&["append", "--stream", &stream], b"bad\n").expect(0);
-    dev.run(&["cursor", "advance", "billing", "0", "--stream", &stream]).expect(0);
+    dev.run(&["cursor", "set", "billing", "0", "--stream", &stream]).expect(0);
     dev.run(&["cursor", "skip", "billing", "0", "--stream", &stream]).expect(0);
     wait_for("the move", || {
         (dev.run(&["cursor", "get", "billing", "--stream", &stream]).text() == "1\n").then_some(())
@@ -273,7 +273,7 @@ fn a_record_that_always_fails_leaves_its_batch_and_can_be_handled_later() {
 
     dev.run(&work(&["--failed"], "exit 1")).expect(4);
     dev.run(&["work", "orders", "--cursor", "other", "--failed", "--", "cat"]).expect(4);
-    dev.run(&["cursor", "advance", "other", "0", "--stream", "orders"]).expect(0);
+    dev.run(&["cursor", "set", "other", "0", "--stream", "orders"]).expect(0);
     assert_eq!(dev.run(&["work", "orders", "--cursor", "other", "--failed", "--", "cat"]).expect(0).text(), "");
     assert_eq!(dev.run(&work(&["--failed"], "echo $GRAVEN_OFFSET; cat")).expect(0).text(), "7\n7\n");
     assert_eq!(dev.run(&work(&["--failed"], "cat")).expect(0).text(), "");
@@ -309,7 +309,7 @@ fn handled_records_are_freed_and_trimmed_ones_are_reported() {
     let (dev, dir) = (cluster(1, 10), tempfile::tempdir().expect("a directory"));
     dev.run(&["stream", "set", "orders", "--keep", "until-read"]).expect(0);
     for (cursor, offset) in [("billing", "0"), ("slow", "8")] {
-        dev.run(&["cursor", "advance", cursor, offset, "--stream", "orders"]).expect(0);
+        dev.run(&["cursor", "set", cursor, offset, "--stream", "orders"]).expect(0);
     }
     dev.run(&["stream", "trim", "orders", "--before", "2"]).expect(0);
     dev.run(&["trim", "--force", "--before", "4"]).expect(0);
@@ -414,7 +414,7 @@ fn a_slow_read_does_not_move_the_cursor_of_a_new_stream_of_the_same_name() {
     pipe.read_exact(&mut [0]).expect("the read has begun");
     dev.run(&["stream", "drop", "orders"]).expect(0);
     dev.run_with(&["append", "--stream", "orders"], b"a\nb\nc\nd\n").expect(0);
-    dev.run(&["cursor", "advance", "slow", "0", "--stream", "orders"]).expect(0);
+    dev.run(&["cursor", "set", "slow", "0", "--stream", "orders"]).expect(0);
     pipe.read_to_end(&mut Vec::new()).expect("the rest");
     assert_eq!(reader.0.wait().expect("it ends").code(), Some(4));
     assert_eq!(dev.run(&["cursor", "get", "slow", "--stream", "orders"]).expect(0).text(), "0\n");

@@ -17,6 +17,7 @@ mod findings;
 mod limits;
 mod loads;
 mod order;
+mod partition_zero;
 mod sessions;
 mod workers;
 

@@ -17,7 +17,6 @@ use graven_protocol::stream_retention::{
 use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamInfo, StreamStart};
 use graven_protocol::topic_work::{CountPartitions, checked_partition};
 use graven_protocol::topics::{ChangeTopic, CreateTopic, Settings, named_as_stream, partition_name};
-use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 
 use super::append::batch::{Batch, IntoBatch};
@@ -29,7 +28,8 @@ use super::calls::note_answer;
 use super::calls::queue::{Place, Queue};
 use super::requests::call::if_supported;
 use super::{
-    AppendError, AppendOptions, Appender, Client, Inner, RequestError, StreamCursor, Work, WorkOptions, unexpected,
+    AppendError, AppendOptions, Appender, Client, Inner, RequestError, StreamCursor, Work, WorkOptions, since_boot,
+    unexpected,
 };
 use crate::task;
 
@@ -56,6 +56,9 @@ struct Shared {
     opening: Arc<Queue>,
     /// The id of the stream that this handle has last created for an append; 0 if there is none.
     created: AtomicU64,
+    /// Until when [`NamedStream::check_one_stream_lazily`] trusts the last check, in milliseconds
+    /// of [`since_boot`].
+    checked_until_ms: AtomicU64,
 }
 
 /// Identifies the named stream that an append goes to.
@@ -146,8 +149,14 @@ impl Client {
 
 impl NamedStream {
     fn new(client: &Client, name: String, partition: Option<(String, u32)>) -> NamedStream {
-        let shared =
-            Shared { name, partition, id: CachedId::default(), opening: Queue::new(1), created: AtomicU64::new(0) };
+        let shared = Shared {
+            name,
+            partition,
+            id: CachedId::default(),
+            opening: Queue::new(1),
+            created: AtomicU64::new(0),
+            checked_until_ms: AtomicU64::new(0),
+        };
         NamedStream { inner: client.inner.clone(), shared: Arc::new(shared) }
     }
 
@@ -166,6 +175,17 @@ impl NamedStream {
             ..2 => Ok(()),
             partitions => Err(named_as_stream(self.name(), partitions)),
         }
+    }
+
+    /// Like [`NamedStream::check_one_stream`], for calls in a loop: asks the leader only once a
+    /// second.
+    pub(super) async fn check_one_stream_lazily(&self) -> Result<(), Failure> {
+        let now_ms = || since_boot().as_millis() as u64;
+        if now_ms() >= self.shared.checked_until_ms.load(Ordering::Relaxed) {
+            self.check_one_stream().await?;
+            self.shared.checked_until_ms.store(now_ms() + CHECK_LASTS_MS, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     pub(super) fn client(&self) -> Client {
@@ -318,9 +338,10 @@ impl NamedStream {
     /// trim went further. Safe to repeat. Needs the role append.
     ///
     /// # Errors
-    /// `out_of_range` for an offset beyond the end, with the detail `next_offset`; otherwise as
-    /// [`NamedStream::set`].
+    /// `out_of_range` for an offset beyond the end, with the detail `next_offset`; `usage` for the
+    /// name of a topic with several partitions; otherwise as [`NamedStream::set`].
     pub async fn trim(&self, before: u64) -> Result<u64, RequestError> {
+        self.check_one_stream().await?;
         Ok(self.inner.run(&TrimStream { id: self.existing().await?.id, before }).await?)
     }
 
@@ -343,10 +364,7 @@ impl NamedStream {
     /// request.
     #[must_use]
     pub fn cursor(&self, name: impl Into<String>) -> StreamCursor {
-        StreamCursor {
-            inner: self.inner.clone(),
-            name: CursorName { stream: self.shared.name.clone(), name: name.into() },
-        }
+        StreamCursor::new(self.clone(), name.into())
     }
 
     /// Becomes a worker of this stream's work queue named `cursor`. A missing cursor is created at
@@ -367,7 +385,7 @@ impl NamedStream {
 
         let cursor = self.cursor(cursor);
         cursor.create(options.start.clone()).await?;
-        Ok(Work::new(cursor, super::work::Source::Stream, options))
+        Ok(Work::new(cursor.inner, cursor.name, super::work::Source::Stream(self.clone()), options))
     }
 
     async fn open(&self, attributes: StreamAttributes) -> Result<(u64, bool), Failure> {
@@ -658,6 +676,9 @@ impl NamedStream {
         Ok(Appender::new(self.inner.clone(), session, Some(mark)))
     }
 }
+
+/// How long a worker or a moving cursor may take to notice that its stream has become a topic.
+const CHECK_LASTS_MS: u64 = 1000;
 
 pub(super) fn stream_start(start: &Start) -> StreamStart {
     match start {

@@ -1,19 +1,20 @@
 //! Work queues: the records of a stream, distributed over workers.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use graven_protocol::topic_work::{TakeFromTopic, TakeOrdered, TakenFromTopic};
-use graven_protocol::topics::partition_name;
+use graven_protocol::topics::{became_topic, partition_name};
 use graven_protocol::transactions::{Committed, Line};
-use graven_protocol::work::{FinishWork, Finished, Report, TakeWork, Terms, WorkRecord};
+use graven_protocol::work::{CursorName, FinishWork, Finished, Report, TakeWork, Terms, WorkRecord};
 use graven_protocol::{ErrorCode, Failure};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::calls::Budget;
-use super::{RequestError, Start, StreamCursor, Transaction};
+use super::{Inner, NamedStream, RequestError, Start, Transaction};
 use crate::task::JoinHandle;
 
 /// Settings of a work-queue worker ([`Work`]).
@@ -74,7 +75,8 @@ impl Default for WorkOptions {
 /// ```
 #[derive(Debug)]
 pub struct Work {
-    cursor: StreamCursor,
+    inner: Arc<Inner>,
+    cursor: CursorName,
     source: Source,
     terms: Terms,
     is_ordered: bool,
@@ -82,14 +84,14 @@ pub struct Work {
 }
 
 /// Whether a worker's cursor refers to a single stream or to a whole topic.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(super) enum Source {
-    Stream,
+    Stream(NamedStream),
     Topic,
 }
 
 impl Work {
-    pub(super) fn new(cursor: StreamCursor, source: Source, options: &WorkOptions) -> Work {
+    pub(super) fn new(inner: Arc<Inner>, cursor: CursorName, source: Source, options: &WorkOptions) -> Work {
         static WORKERS: AtomicU64 = AtomicU64::new(0);
         let WorkOptions { batch, lease, attempts, retry, name, .. } = options;
         let worker = format!("{name}-{}-{:08x}", WORKERS.fetch_add(1, Ordering::Relaxed), rand::random::<u32>());
@@ -101,12 +103,12 @@ impl Work {
             worker,
             take: 1,
         };
-        Work { cursor, source, terms, is_ordered: options.ordered, is_full: false }
+        Work { inner, cursor, source, terms, is_ordered: options.ordered, is_full: false }
     }
 
     /// Whether the topic's work queue was full when this worker last asked for records. A full
     /// queue delivers no new records until some are finished. For a single stream, see
-    /// [`StreamCursor::info`].
+    /// [`StreamCursor::info`](super::StreamCursor::info).
     #[must_use]
     pub fn is_topic_full(&self) -> bool {
         self.is_full
@@ -115,7 +117,8 @@ impl Work {
     /// Waits for the next task. Returns `None` when the stream is closed and all its records are
     /// acknowledged. After `unavailable` or `timeout`, this method can be called again. `not_found`
     /// means that the cursor or the stream was deleted. `conflict` with the detail `ordered` means
-    /// that [`WorkOptions::ordered`] does not match the cursor.
+    /// that [`WorkOptions::ordered`] does not match the cursor. `conflict` with the detail
+    /// `partitions` means that the stream has become a topic of several partitions.
     ///
     /// # Cancel safety
     /// If a call is cancelled after it has taken records, the next call returns them.
@@ -135,6 +138,10 @@ impl Work {
     /// # Errors
     /// As [`Work::next`].
     pub async fn take(&mut self, waits: bool) -> Result<(Option<Task>, bool), RequestError> {
+        if let Source::Stream(stream) = &self.source {
+            stream.check_one_stream_lazily().await.map_err(|failure| self.explain(failure))?;
+        }
+
         let mut asked = Instant::now();
         let lease = Duration::from_millis(self.terms.lease_ms);
         let mut reply = self.ask(waits).await?;
@@ -147,6 +154,11 @@ impl Work {
 
         let TakenFromTopic { partition, taken, is_full } = reply;
         self.is_full = is_full;
+        if let Source::Stream(stream) = &self.source
+            && taken.is_drained
+        {
+            stream.check_one_stream().await.map_err(|failure| self.explain(failure))?;
+        }
         if taken.records.is_empty() {
             return Ok((None, taken.is_drained));
         }
@@ -154,24 +166,32 @@ impl Work {
         self.terms.take += 1;
         let offsets = taken.records.iter().map(|record| record.offset).collect();
         let mut cursor = self.cursor.clone();
-        cursor.name.stream = partition_name(&cursor.name.stream, partition);
-        let hold = Hold { cursor, number: taken.hold, offsets };
+        cursor.stream = partition_name(&cursor.stream, partition);
+        let hold = Hold { inner: self.inner.clone(), cursor, number: taken.hold, offsets };
 
         let (alive, lost) = watch::channel(());
-        let extender = self.cursor.inner.pool.runtime.spawn(hold.clone().extend(asked, lease, alive));
+        let extender = self.inner.pool.runtime.spawn(hold.clone().extend(asked, lease, alive));
         let is_reported = AtomicBool::new(false);
         Ok((Some(Task { records: taken.records, partition, hold, is_reported, extender, lost }), false))
     }
 
+    /// Turns the refusal of a topic's name into the failure of a worker that began with a stream.
+    fn explain(&self, failure: Failure) -> Failure {
+        match failure.number("partitions") {
+            Some(partitions) => became_topic(&self.cursor.stream, partitions as u32),
+            None => failure,
+        }
+    }
+
     fn ask(&self, waits: bool) -> BoxFuture<'_, Result<TakenFromTopic, Failure>> {
         Box::pin(async move {
-            let StreamCursor { inner, name } = &self.cursor;
-            let request = TakeWork { cursor: name.clone(), terms: self.terms.clone(), waits };
+            let inner = &self.inner;
+            let request = TakeWork { cursor: self.cursor.clone(), terms: self.terms.clone(), waits };
             let budget = if waits { Budget::Waiting } else { Budget::Short };
             match self.source {
-                Source::Stream if self.is_ordered => inner.run_on(budget, &TakeOrdered::Stream(request)).await,
+                Source::Stream(_) if self.is_ordered => inner.run_on(budget, &TakeOrdered::Stream(request)).await,
                 Source::Topic if self.is_ordered => inner.run_on(budget, &TakeOrdered::Topic(request)).await,
-                Source::Stream => {
+                Source::Stream(_) => {
                     Ok(TakenFromTopic { taken: inner.run_on(budget, &request).await?, ..TakenFromTopic::default() })
                 }
                 Source::Topic => inner.run_on(budget, &TakeFromTopic(request)).await,
@@ -186,7 +206,8 @@ fn milliseconds(time: Duration) -> u64 {
 
 #[derive(Debug, Clone)]
 struct Hold {
-    cursor: StreamCursor,
+    inner: Arc<Inner>,
+    cursor: CursorName,
     number: u64,
     offsets: Vec<u64>,
 }
@@ -194,10 +215,10 @@ struct Hold {
 impl Hold {
     fn report(&self, report: Report) -> BoxFuture<'_, Result<Finished, Failure>> {
         Box::pin(async move {
-            let cursor = self.cursor.name.clone();
+            let cursor = self.cursor.clone();
             let offsets = self.offsets.clone();
             let budget = if matches!(report, Report::Extend(_)) { Budget::Urgent } else { Budget::Short };
-            self.cursor.inner.run_on(budget, &FinishWork { cursor, hold: self.number, offsets, report }).await
+            self.inner.run_on(budget, &FinishWork { cursor, hold: self.number, offsets, report }).await
         })
     }
 
@@ -290,8 +311,8 @@ impl Task {
     /// `conflict` with the detail `offsets` if records are acknowledged already, or another worker
     /// has since taken them. Otherwise as [`Client::transact`](super::Client::transact).
     pub async fn ack_with(&self, transaction: Transaction) -> Result<Committed, RequestError> {
-        let Hold { cursor: StreamCursor { inner, name }, number, offsets } = &self.hold;
-        let ack = Line::Ack { cursor: name.clone(), hold: *number, offsets: offsets.clone() };
+        let Hold { inner, cursor, number, offsets } = &self.hold;
+        let ack = Line::Ack { cursor: cursor.clone(), hold: *number, offsets: offsets.clone() };
         let committed = inner.transact(transaction.with(ack)).await?;
         self.is_reported.store(true, Ordering::Relaxed);
         self.extender.abort();
@@ -335,6 +356,6 @@ impl Drop for Task {
         let report =
             if std::thread::panicking() { Report::Fail("the worker panicked".to_owned()) } else { Report::Release(0) };
         let hold = self.hold.clone();
-        self.hold.cursor.inner.pool.runtime.spawn(async move { hold.report(report).await });
+        self.hold.inner.pool.runtime.spawn(async move { hold.report(report).await });
     }
 }

@@ -175,7 +175,7 @@ mod tests {
             ("key put zone -- --x", r#"key: "zone", value: "--x""#),
             ("key put zone -1 -- ./serve -v", r#"command: ["./serve", "-v"]"#),
             ("key get -x", r#"key: "-x""#),
-            ("cursor advance -x 7", r#"name: "-x", offset: 7"#),
+            ("cursor advance -x 7", r#"name: "-x", target: Offset(7)"#),
             ("stream create -1 --type -x", r#"name: "-1", content_type: "-x""#),
             ("lock -x -- ./serve -v", r#"name: "-x""#),
             ("lock -- --x -- ./serve -- -v", r#"name: "--x""#),

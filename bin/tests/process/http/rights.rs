@@ -208,8 +208,9 @@ fn a_reader_uses_the_cursors_that_it_was_given_but_cannot_move_a_work_queue() {
     cluster.graven(&[&["certs", "client", "reader", "--dir", &dir], &rights[..]].concat()).expect(0);
     cluster.graven(&["stream", "close", "prices"]).expect(0);
     cluster.graven(&["work", "prices", "--cursor", "queue", "--", "true"]).expect(0);
+    let first = cluster.graven(&["read", "--stream", "prices", "--count", "1", "--format", "json"]).record_id();
     for (cursor, code) in [("own", 0), ("other", 5), ("queue", 5)] {
-        let advance = ["cursor", "advance", cursor, "1", "--stream", "prices"];
+        let advance = ["cursor", "advance", cursor, &first, "--stream", "prices"];
         finish(&mut client_command(&cluster.path("client-reader/client.toml"), &advance), b"").expect(code);
     }
 }

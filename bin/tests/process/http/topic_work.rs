@@ -83,7 +83,7 @@ fn a_cursor_of_a_topic_is_one_thing_on_the_command_line_and_over_http() {
     run("info billing").expect(4);
     run("set billing 0 --partition 3").expect(4);
     run("advance billing 1").expect(2);
-    cursor("advance billing 1 --partition 2");
+    cursor("set billing 1 --partition 2");
     let info = cursor("info billing");
     assert_eq!((offsets(&info), &info["lag"]), (json!([null, null, 1]), &json!(5)));
     assert_eq!(offsets(&cursor("set billing 4")), json!([2, 1, 1]), "4 is an offset of the log");

@@ -7,7 +7,7 @@ use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, ManageCurso
 
 use crate::client::requests::call::if_supported;
 use crate::client::streams::stream_start;
-use crate::client::{Client, Inner, RequestError, Start};
+use crate::client::{Client, Inner, NamedStream, RequestError, Start};
 
 /// A named position in a stream, stored by the cluster. It is the offset of the first record that
 /// the cursor's consumer has not acknowledged. See
@@ -18,15 +18,23 @@ use crate::client::{Client, Inner, RequestError, Start};
 ///
 /// # Errors
 /// All methods fail with `not_found` if there is no such stream, `usage` for an invalid name,
-/// `forbidden`, and `unavailable` or `timeout` without a leader or below feature level 7.
+/// `forbidden`, and `unavailable` or `timeout` without a leader or below feature level 7. The name
+/// of a topic with several partitions is `usage` too: use [`Client::topic_cursor`], or the cursor of
+/// one [partition](Client::partition).
 #[derive(Debug, Clone)]
 pub struct StreamCursor {
     pub(crate) inner: Arc<Inner>,
     pub(crate) name: CursorName,
+    stream: NamedStream,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "the type lists the errors of all methods")]
 impl StreamCursor {
+    pub(crate) fn new(stream: NamedStream, name: String) -> StreamCursor {
+        let name = CursorName { stream: stream.name().to_owned(), name };
+        StreamCursor { inner: stream.client().inner, name, stream }
+    }
+
     /// The cursor's offset; `None` if the cursor does not exist. Linearizable.
     pub async fn get(&self) -> Result<Option<u64>, RequestError> {
         Ok(self.info().await?.map(|info| info.offset))
@@ -35,12 +43,17 @@ impl StreamCursor {
     /// The cursor's lag, and the records that workers have taken and not acknowledged. `None` if
     /// the cursor does not exist. Linearizable.
     pub async fn info(&self) -> Result<Option<CursorInfo>, RequestError> {
-        Ok(self.inner.run(&DescribeCursors::One(self.name.clone())).await?.0.pop())
+        let describe = DescribeCursors::One(self.name.clone());
+        let (checked, described) = tokio::join!(self.stream.check_one_stream(), self.inner.run(&describe));
+        let (mut found, _) = described?;
+        checked?;
+        Ok(found.pop())
     }
 
     /// Creates the cursor at `start`, unless the cursor already exists. Returns the cursor's
     /// offset, and whether this call created the cursor.
     pub async fn create(&self, start: Start) -> Result<(u64, bool), RequestError> {
+        self.stream.check_one_stream().await?;
         Ok(self.inner.run(&MoveCursor::Create { cursor: self.name.clone(), start: stream_start(&start) }).await?)
     }
 
@@ -54,6 +67,7 @@ impl StreamCursor {
     ///
     /// A [`Consumer`](crate::client::Consumer) moves its cursor only in the stream that it reads.
     pub async fn advance(&self, offset: u64) -> Result<u64, RequestError> {
+        self.stream.check_one_stream_lazily().await?;
         Ok(self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: None }).await?.0)
     }
 
@@ -61,6 +75,7 @@ impl StreamCursor {
     /// if another caller has moved the cursor. Like [`StreamCursor::advance`], it finds the stream
     /// by its name.
     pub async fn advance_from(&self, expected: u64, offset: u64) -> Result<(), RequestError> {
+        self.stream.check_one_stream_lazily().await?;
         self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: Some(expected) }).await?;
         Ok(())
     }
@@ -91,7 +106,19 @@ impl StreamCursor {
     }
 
     fn manage(&self, management: Management) -> BoxFuture<'_, Result<u64, RequestError>> {
-        Box::pin(async move { Ok(self.inner.run(&ManageCursor(self.name.clone(), management)).await?) })
+        Box::pin(async move {
+            self.stream.check_one_stream().await?;
+            Ok(self.inner.run(&ManageCursor(self.name.clone(), management)).await?)
+        })
+    }
+}
+
+impl NamedStream {
+    /// The stream's cursors, sorted by name. Public only for the `graven` command.
+    #[doc(hidden)]
+    pub async fn cursors(&self) -> Result<Vec<CursorInfo>, RequestError> {
+        self.check_one_stream().await?;
+        self.client().list_cursors(Some(self.name())).await
     }
 }
 
@@ -101,6 +128,13 @@ impl Client {
     /// # Errors
     /// As for a [`StreamCursor`].
     pub async fn stream_cursors(&self, stream: Option<&str>) -> Result<Vec<CursorInfo>, RequestError> {
+        match stream {
+            Some(stream) => self.stream(stream).cursors().await,
+            None => self.list_cursors(None).await,
+        }
+    }
+
+    async fn list_cursors(&self, stream: Option<&str>) -> Result<Vec<CursorInfo>, RequestError> {
         let mut all: Vec<CursorInfo> = Vec::new();
         loop {
             let after = all.last().map(|last| CursorName { stream: last.stream.clone(), name: last.name.clone() });

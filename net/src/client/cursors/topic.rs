@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use futures_core::future::BoxFuture;
 use graven_protocol::topic_work::{
-    CountPartitions, CreateTopicCursor, DescribeTopicCursor, ManageTopicCursor, TopicCursorInfo, TopicManagement,
-    checked_partition,
+    CreateTopicCursor, DescribeTopicCursor, ManageTopicCursor, TopicCursorInfo, TopicManagement,
 };
 use graven_protocol::work::CursorName;
 
@@ -51,9 +50,9 @@ impl TopicCursor {
 
     /// The cursor of one partition. Fails with `not_found` if the topic has no such partition.
     pub async fn partition(&self, partition: u32) -> Result<StreamCursor, RequestError> {
-        let CursorName { stream: topic, name } = self.name.clone();
-        let stream = checked_partition(&topic, partition, self.inner.run(&CountPartitions(topic.clone())).await?)?;
-        Ok(StreamCursor { inner: Arc::clone(&self.inner), name: CursorName { stream, name } })
+        let stream = Client { inner: Arc::clone(&self.inner) }.partition(&self.name.stream, partition);
+        stream.check_one_stream().await?;
+        Ok(stream.cursor(&self.name.name))
     }
 
     /// Creates the cursor in each partition that lacks it. If no partition has the cursor yet, it
@@ -75,7 +74,7 @@ impl TopicCursor {
         Client { inner: Arc::clone(&self.inner) }.check_work_queue(&self.name.stream).await?;
 
         self.create(options.start.clone()).await?;
-        Ok(Work::new(StreamCursor { inner: Arc::clone(&self.inner), name: self.name.clone() }, Source::Topic, options))
+        Ok(Work::new(Arc::clone(&self.inner), self.name.clone(), Source::Topic, options))
     }
 
     /// Moves or creates the cursor in all partitions at once. Returns the cursor's offset in each

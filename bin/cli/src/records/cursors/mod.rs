@@ -1,14 +1,22 @@
 //! `graven cursor`: the read positions of consumers.
 
+mod advance;
 pub(crate) mod topic;
 
+use std::path::Path;
+
 use clap::{Args, Subcommand};
-use graven_net::client::{Client, Consistency, CursorInfo, Item, Start, StreamCursor, SubscribeOptions, Unfinished};
+use graven_net::client::{
+    Client, Consistency, CursorInfo, Item, NamedStream, Start, StreamCursor, SubscribeOptions, Unfinished,
+};
 use graven_net::tls::UnixTime;
 use graven_net::wall_clock::now_ms;
 use graven_node::render::range::{From, parse_from};
+use graven_protocol::topic_work::CountPartitions;
 use serde_json::{Value, json};
 
+use self::advance::Target;
+use crate::context::quoted;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::{Global, context, out};
 
@@ -57,19 +65,20 @@ pub(crate) enum Action {
         #[arg(long, value_name = "WHERE", value_parser = parse_default)]
         default: Option<String>,
     },
-    /// Move a cursor forward; creates the cursor if needed
+    /// Move a cursor forward, to an offset or past a record
     #[command(
-        after_help = "Example: graven cursor advance billing 1000000\n\nA cursor that is further already stays there, and its offset is reported. An offset beyond the end of the log: exit 4."
+        after_help = "Examples:\n  graven cursor advance billing 1000000\n  graven cursor advance billing 49-1799416800000 --stream orders\n\nA cursor that is further already stays there, and its offset is reported. An id creates a missing cursor; an offset creates only a cursor of the whole log. An offset beyond the end, or the id of a record that a drop or a restore has lost: exit 4."
     )]
     Advance {
         /// The cursor
         name: String,
-        /// The offset of the next record to read
-        offset: u64,
+        /// The offset of the next record to read, or the id of the last one that was handled
+        #[arg(value_name = "OFFSET|ID", value_parser = Target::parse)]
+        target: Target,
     },
     /// Set a cursor to any offset, also backwards; creates the cursor if needed
     #[command(
-        after_help = "Example: graven cursor set billing 1000000\n\nAn offset beyond the end of the log: exit 4."
+        after_help = "Example: graven cursor set billing 1000000\n\nAn offset beyond the end of the log: exit 4. Without --stream or --topic, a new cursor whose name a stream's cursor has: exit 2."
     )]
     Set {
         /// The cursor
@@ -119,26 +128,29 @@ impl Cursor {
         context::with_client(global, async |client| {
             let stream = match (&self.topic, self.partition) {
                 (Some(topic), None) => return topic::run(&client, topic, &self.action, global).await,
-                (Some(topic), Some(partition)) => Some(topic::stream_of(&client, topic, partition).await?),
-                (None, _) => self.stream.clone(),
+                (Some(topic), Some(partition)) => Some(client.partition(topic, partition)),
+                (None, _) => self.stream.as_ref().map(|stream| client.stream(stream)),
             };
-            let stream = stream.as_deref();
+            let stream = stream.as_ref();
 
             let print_offset = |name: &str, offset| {
                 out::print_done(global, &to_json(name, offset), format_args!("cursor {name} is at {offset}"))
             };
             let of_stream = |name: &str| {
                 let missing = || Failure::usage("work queues belong to streams; name one with --stream or --topic");
-                stream.map(|stream| client.stream(stream).cursor(name)).ok_or_else(missing)
+                stream.map(|stream| stream.cursor(name)).ok_or_else(missing)
             };
-            let any = |name| AnyCursor::new(&client, stream, name);
+            let any = |name: &str| match stream {
+                Some(stream) => AnyCursor::Stream(stream.cursor(name)),
+                None => AnyCursor::Log(client.clone(), client.cursor(name)),
+            };
 
             match &self.action {
                 Action::List { all } => list(&client, stream, *all, global).await,
                 Action::Info { name } => {
                     let info = any(name).info().await?.ok_or_else(|| unknown(name))?;
                     if let Some(stream) = stream {
-                        topic::note_gaps_in_lag(&client, stream, info.lag, global).await;
+                        topic::note_gaps_in_lag(&client, stream.name(), info.lag, global).await;
                     }
                     out::print_result(global, &info, || describe(&info))
                 }
@@ -150,12 +162,15 @@ impl Cursor {
                     }
                     (None, None) => Err(unknown(name)),
                 },
-                Action::Advance { name, offset } => match any(name) {
-                    AnyCursor::Log(_, cursor) => print_offset(name, cursor.advance(*offset).await?),
-                    AnyCursor::Stream(cursor) => print_offset(name, cursor.advance(*offset).await?),
+                Action::Advance { name, target } => match stream {
+                    None => print_offset(name, advance::in_log(&client, name, *target).await?),
+                    Some(stream) => print_offset(name, advance::in_stream(&client, stream, name, *target).await?),
                 },
                 Action::Set { name, offset } => match any(name) {
                     AnyCursor::Log(_, cursor) => {
+                        if cursor.get().await?.is_none() {
+                            check_no_stream_has(&client, name).await?;
+                        }
                         print_offset(name, cursor.set(log_offset(&client, *offset).await?).await?)
                     }
                     AnyCursor::Stream(cursor) => print_offset(name, cursor.set(start_of(*offset)).await?),
@@ -170,12 +185,7 @@ impl Cursor {
                     let done = format!("cursor {name} is deleted; it was at {offset}");
                     out::print_done(global, &to_json(name, offset), done)
                 }
-            }?;
-
-            if let Some(stream) = &self.stream {
-                topic::note_other_partitions(&client, stream, global).await;
             }
-            Ok(())
         })
     }
 }
@@ -215,9 +225,10 @@ impl AnyCursor {
 
         let oldest = offset.max(bounds.first_offset);
         if oldest < bounds.next_offset {
-            // The rest of the log may be a gap.
+            // The rest of the log may be a gap, or be trimmed meanwhile.
             let mut options = SubscribeOptions::new(Start::Offset(oldest));
             options.until = Some(bounds.next_offset);
+            options.skip_trimmed = true;
             let mut records = client.subscribe_with(options).await?;
             while let Some(item) = records.next().await {
                 if let Item::Records(records) = item? {
@@ -254,11 +265,27 @@ pub(crate) fn start_of(from: From) -> Start {
 async fn log_offset(client: &Client, from: From) -> CliResult<u64> {
     match from {
         From::Offset(offset) => Ok(offset),
+        // A subscription would take the end of a node that lags.
+        From::End => Ok(client.bounds(Consistency::Linearizable, None).await?.next_offset),
         from => Ok(client.subscribe(start_of(from)).await?.from()),
     }
 }
 
-async fn list(client: &Client, stream: Option<&str>, all: bool, global: &Global) -> CliResult {
+/// Refuses to create a cursor of the whole log if a stream has one of that name, which the user
+/// has probably meant.
+async fn check_no_stream_has(client: &Client, name: &str) -> CliResult {
+    let cursors = client.stream_cursors(None).await?;
+    let Some(CursorInfo { stream, .. }) = cursors.into_iter().find(|cursor| cursor.name == name) else { return Ok(()) };
+
+    let option = if client.run(&CountPartitions(stream.clone())).await? > 1 { "--topic" } else { "--stream" };
+    Err(Failure::usage(format!(
+        "the whole log has no cursor named {name}, but {stream:?} has; add `{option} {}`, or first create the log's \
+         cursor with `graven cursor advance {name} 0`",
+        quoted(Path::new(&stream))
+    )))
+}
+
+async fn list(client: &Client, stream: Option<&NamedStream>, all: bool, global: &Global) -> CliResult {
     let of_log = match stream {
         Some(_) => Vec::new(),
         None => match client.cursors().await {
@@ -268,7 +295,11 @@ async fn list(client: &Client, stream: Option<&str>, all: bool, global: &Global)
             cursors => cursors?,
         },
     };
-    let of_streams = if all || stream.is_some() { client.stream_cursors(stream).await? } else { Vec::new() };
+    let of_streams = match stream {
+        Some(stream) => stream.cursors().await?,
+        None if all => client.stream_cursors(None).await?,
+        None => Vec::new(),
+    };
 
     let values = of_log.iter().map(|(name, offset)| to_json(name, *offset));
     let values: Vec<Value> = values.chain(of_streams.iter().map(graven_node::render::json_listed_cursor)).collect();

@@ -3,19 +3,13 @@
 use graven_net::client::{Client, TopicCursorInfo};
 use graven_node::render::topic_work::{dead_letter_streams, json_info, json_listed, json_offsets};
 use graven_protocol::archive::DescribeCompacted;
-use graven_protocol::topic_work::{CountPartitions, checked_partition};
+use graven_protocol::topic_work::CountPartitions;
 use serde_json::{Value, json};
 
 use crate::error::{CliResult, Failure};
 use crate::out::note;
 use crate::records::cursors::{Action, describe_unfinished, start_of, unknown};
 use crate::{Global, out};
-
-/// The name of the stream that stores a topic's partition. Fails if the topic has no such
-/// partition.
-pub(crate) async fn stream_of(client: &Client, topic: &str, partition: u32) -> CliResult<String> {
-    Ok(checked_partition(topic, partition, client.run(&CountPartitions(topic.to_owned())).await?)?)
-}
 
 /// Prints a note if `stream` is only the first of several partitions. Best effort, because nodes of
 /// older versions do not report partitions.

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use graven_net::client::{Client, CursorInfo, Keep, StreamAttributes, StreamChanges, StreamDetails, StreamRetention};
+use graven_net::client::{
+    Client, CursorInfo, Keep, RequestError, StreamAttributes, StreamChanges, StreamDetails, StreamRetention,
+};
 use graven_node::config::parse_duration;
 use graven_node::render::range::parse_time;
 use graven_node::render::topics::JsonWhole;
@@ -96,8 +98,11 @@ enum Action {
     /// Delete the oldest records of a stream, on all nodes
     #[command(after_help = "Example: graven stream trim clicks --before 5000\n\nAn offset beyond the end: exit 4.")]
     Trim {
-        /// The name
+        /// The stream, or with --partition the topic
         name: String,
+        /// The partition to trim; a topic of several partitions needs it
+        #[arg(long, value_name = "N")]
+        partition: Option<u32>,
         /// The stream's new first offset
         #[arg(long, value_name = "OFFSET")]
         before: u64,
@@ -252,18 +257,17 @@ impl Action {
                 }
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is changed"))
             }
-            Action::Trim { name, before } => {
-                let first = client.stream(name).trim(*before).await?;
-                if let Ok(count @ 2..) = client.run(&CountPartitions(name.clone())).await {
-                    out::note(global, format_args!("this has trimmed only partition 0 of {count}"));
-                }
+            Action::Trim { name, partition, before } => {
+                let stream = partition.map_or_else(|| client.stream(name), |number| client.partition(name, number));
+                let first = stream.trim(*before).await.map_err(|error| trim_failure(error, name))?;
 
+                let name = stream.name();
                 let done = format!("the first offset of {name:?} is {first}");
                 out::print_done(global, &json!({"name": name, "first_offset": first}), done)
             }
             Action::Info { name } => {
                 let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
-                let cursors = client.stream_cursors(Some(name)).await?;
+                let cursors = client.partition(name, 0).cursors().await?;
                 let topic = TopicDetails::of(client, name).await?;
                 let compact = if_known(client.run(&IsCompacted(name.clone())).await)?.flatten().unwrap_or(false);
                 if compact && !global.json {
@@ -288,6 +292,14 @@ impl Action {
             }
         }
     }
+}
+
+/// Rewords the refusal of a topic's name, because `graven stream trim` has no `--topic`.
+fn trim_failure(error: RequestError, name: &str) -> Failure {
+    let Some(partitions) = error.failure().number("partitions") else { return error.into() };
+    let message =
+        format!("{name:?} is a topic of {partitions} partitions, each with its own offsets; name one with --partition");
+    Failure::usage(message).with("partitions", partitions)
 }
 
 /// Refuses to compact a stream that follows the log's retention, or would once its size limit is

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use graven_net::client::{Client, Item, NamedStream, Start, SubscribeOptions};
 use graven_net::wall_clock::now_ms;
+use graven_protocol::positions::RecordId;
 use graven_protocol::work::dead_letter_stream;
 use graven_replica::features::work::queue::{LEASE_ENDED, TOO_LARGE, TRIMMED};
 use serde::Deserialize;
@@ -39,8 +40,9 @@ pub(super) struct GivenUp<'a> {
 struct Checked {
     /// The cursor's count of records that were moved to the dead letter stream.
     failed: u64,
-    /// The offset of the first dead letter that was not read yet.
-    next_letter: Option<u64>,
+    /// The last dead letter that was read. The next check resumes at its time, because the offsets
+    /// begin again if the dead letter stream is dropped.
+    last_letter: Option<RecordId>,
 }
 
 impl<'a> GivenUp<'a> {
@@ -67,9 +69,14 @@ impl<'a> GivenUp<'a> {
             }
 
             let letters = self.client.stream(&dead_letter_stream(&args.stream_of(partition)));
-            let start = checked.next_letter.map_or(Start::Time(self.since_ms), Start::Offset);
-            let visit = |offset: u64, letter: Letter| {
-                checked.next_letter = Some(offset + 1);
+            let last = checked.last_letter;
+            let start = Start::Time(last.map_or(self.since_ms, |last| last.timestamp));
+            let visit = |id: RecordId, letter: Letter| {
+                if last.is_some_and(|last| id.timestamp == last.timestamp && id.offset <= last.offset) {
+                    return;
+                }
+
+                checked.last_letter = Some(id);
                 if letter.cursor == args.cursor && [TOO_LARGE, TRIMMED, LEASE_ENDED].contains(&letter.error.as_str()) {
                     warn(format_args!("{}; see {}", letter.describe(args, partition), letters.name()));
                 }
@@ -89,7 +96,7 @@ impl<'a> GivenUp<'a> {
         }
 
         let partition = args.partition.unwrap_or(0);
-        let info = client.stream(&args.stream_of(partition)).cursor(&args.cursor).info().await?;
+        let info = args.source(client).cursor(&args.cursor).info().await?;
         Ok(Vec::from_iter(info.map(|info| (partition, info.failed))))
     }
 }
@@ -148,8 +155,8 @@ pub(super) async fn await_moves(stream: &NamedStream, cursor: &str, patience: Du
     }
 }
 
-/// Passes each dead letter from `start` to the present end to `visit`, with the letter's offset.
-async fn read_letters(letters: &NamedStream, start: Start, mut visit: impl FnMut(u64, Letter)) -> CliResult {
+/// Passes each dead letter from `start` to the present end to `visit`, with the letter's id.
+async fn read_letters(letters: &NamedStream, start: Start, mut visit: impl FnMut(RecordId, Letter)) -> CliResult {
     let Some(info) = letters.info().await? else { return Ok(()) };
     let mut options = SubscribeOptions::new(start);
     options.until = Some(info.next_offset);
@@ -164,7 +171,7 @@ async fn read_letters(letters: &NamedStream, start: Start, mut visit: impl FnMut
         let Item::Records(batch) = item? else { continue };
         for record in batch.iter() {
             if let Ok(letter) = serde_json::from_slice(&record.meta) {
-                visit(record.offset, letter);
+                visit(RecordId { offset: record.offset, timestamp: record.timestamp }, letter);
             }
         }
     }

@@ -39,7 +39,7 @@ use crate::context::{self, Signals};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::guard::{GuardedCommands, end_groups};
 use crate::out::{note, warn};
-use crate::records::cursors::{start_of, topic};
+use crate::records::cursors::start_of;
 use crate::{Global, guard};
 
 /// Maximum size of `GRAVEN_KEY`. Linux refuses an environment variable larger than 128 KiB.
@@ -53,7 +53,7 @@ const KEY_BYTES_MAX: usize = 64 << 10;
     after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID, GRAVEN_KEY and GRAVEN_ATTEMPT of the first; with --topic also GRAVEN_TOPIC and GRAVEN_PARTITION. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once; with --to, its output is stored exactly once.\n\nExample: graven work orders --cursor billing -- ./bill"
 )]
 pub(crate) struct Work {
-    /// The stream; for a topic's name, only partition 0
+    /// The stream; a topic of several partitions needs --topic
     #[arg(conflicts_with = "partition")]
     stream: Option<String>,
     /// Work on all partitions of this topic, also on those that are added later
@@ -190,10 +190,9 @@ impl Work {
             let stop = &shared.stop;
 
             let run = async {
-                if let Some(topic) = &self.topic
-                    && let Some(partition) = self.partition
-                {
-                    topic::stream_of(&client, topic, partition).await?;
+                // Refuses a missing partition or a topic's name before `--to` creates anything.
+                if self.whole_topic().is_none() {
+                    self.source(&client).cursor(&self.cursor).get().await?;
                 }
                 if !self.failed {
                     client.check_work_queue(&self.stream_of(self.partition.unwrap_or(0))).await?;
@@ -202,18 +201,11 @@ impl Work {
                     out.prepare(&client, global).boxed_local().await?;
                 }
 
-                let run = if self.failed {
-                    self.redrive(&client, &shared).boxed_local()
+                if self.failed {
+                    self.redrive(&client, &shared).boxed_local().await
                 } else {
-                    self.serve(&client, &shared).boxed_local()
-                };
-                let note = async {
-                    if let Some(stream) = &self.stream {
-                        topic::note_other_partitions(&client, stream, global).await;
-                    }
-                    Ok(())
-                };
-                try_join(note, run).await.map(drop)
+                    self.serve(&client, &shared).boxed_local().await
+                }
             };
 
             let stopping = async {
@@ -246,6 +238,14 @@ impl Work {
     /// partition 0.
     fn stream_of(&self, partition: u32) -> String {
         partition_name(self.topic.as_ref().or(self.stream.as_ref()).map_or("", String::as_str), partition)
+    }
+
+    /// The stream or the one partition that is processed, unless that is a whole topic.
+    fn source(&self, client: &Client) -> NamedStream {
+        match (&self.topic, self.partition) {
+            (Some(topic), Some(partition)) => client.partition(topic, partition),
+            _ => client.stream(&self.stream_of(0)),
+        }
     }
 
     /// Formats a record's offset, and for a topic its partition, for messages to the user.
@@ -289,7 +289,7 @@ impl Work {
             return join_all(workers.into_iter().map(work)).await.into_iter().collect();
         }
 
-        let stream = client.stream(&self.stream_of(self.partition.unwrap_or(0)));
+        let stream = self.source(client);
         if let (offset, true) = stream.cursor(&self.cursor).create(start_of(self.from)).await? {
             note(global, format_args!("created the cursor {} at offset {offset}", self.cursor));
         }
@@ -346,9 +346,13 @@ impl Work {
                     }
                     continue;
                 }
-                // The cursor was set up with a different `--ordered` setting, so retrying is
-                // useless.
-                Err(error) if error.failure().details.contains_key("ordered") => return Err(error.into()),
+                // Retrying is useless if the cursor was set up with a different `--ordered` setting,
+                // or the stream has become a topic.
+                Err(error)
+                    if ["ordered", "partitions"].iter().any(|key| error.failure().details.contains_key(*key)) =>
+                {
+                    return Err(error.into());
+                }
                 Err(error) => {
                     tolerate_transient(error, global)?;
                     sleep(FIRST_PAUSE, stop).await;
@@ -410,7 +414,7 @@ impl Work {
             Some(topic) => {
                 client.topic_cursor(topic, &self.cursor).info().await?.map(|info| 0..info.partitions.len() as u32)
             }
-            None => client.stream(&self.stream_of(only)).cursor(&self.cursor).get().await?.map(|_| only..only + 1),
+            None => self.source(client).cursor(&self.cursor).get().await?.map(|_| only..only + 1),
         };
 
         let mut count = 0;

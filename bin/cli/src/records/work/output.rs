@@ -46,7 +46,8 @@ impl Output<'_> {
         if !self.is_topic
             && let Ok(count @ 2..) = client.run(&CountPartitions(name.to_owned())).await
         {
-            note(global, format_args!("this is only partition 0 of {count}; use --to-topic {name} for all of them"));
+            let advice = "--to appends only to partition 0, --to-topic to the partition of each key";
+            note(global, format_args!("{name} has {count} partitions; {advice}"));
         }
         Ok(())
     }
