@@ -120,7 +120,7 @@ def stale_commits_release_no_records(node: Node, topic: str) -> None:
 
     node.commit(topic, 500)
     equal(wire.committed(node.test, topic, topic, 1), {0: 500}, "the offset beyond the end")
-    [cursor] = json.loads(node.graven("cursor", "list", "--stream", topic, "--json"))["cursors"]
+    [cursor] = json.loads(node.graven("cursor", "list", "--topic", topic, "--partition=0", "--json"))["cursors"]
     equal(cursor["offset"], 3, "the group's cursor")
 
 

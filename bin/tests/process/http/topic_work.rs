@@ -62,8 +62,8 @@ fn a_worker_with_a_wildcard_serves_all_partitions_and_their_dead_letters() {
     finish(&mut shop("work --topic shop.orders --cursor billing --failed", handle), b"").expect(0);
     assert_eq!(done(), format!("{in_turn}299 shop.orders/299 g\n2 shop.orders/2 e\n"));
 
-    let first = finish(&mut shop("work shop.orders --cursor first", "cat"), b"").expect(0);
-    assert!(first.text() == "a\nb\nf\n" && first.stderr.contains("--topic shop.orders"), "{first:?}");
+    let first = finish(&mut shop("work --topic shop.orders --partition 0 --cursor first", "cat"), b"").expect(0);
+    assert_eq!(first.text(), "a\nb\nf\n");
     let one = finish(&mut shop("work --topic shop.orders --partition 1 --cursor one --format json", "cat"), b"");
     assert!(one.expect(0).text().ends_with(",\"partition\":1}\n"));
     dev.run_with(&["append", "--stream", "shopping"], b"x\n").expect(0);

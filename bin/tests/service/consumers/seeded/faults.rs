@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use graven::{Client, Consistency, ErrorCode, Item, Keep, Start, StreamAttributes, StreamRetention, SubscribeOptions};
 use graven_protocol::archive::ArchiveNow;
-use graven_protocol::topics::{ChangeTopic, partition_name};
+use graven_protocol::topics::ChangeTopic;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -221,7 +221,7 @@ impl<'a> Operator<'a> {
         for (source, partition) in partitions.map(|partition| (Source::Topic, partition)).chain([(Source::Stream, 0)]) {
             locked(&self.round.ledger).on_trim(source, partition);
             self.repeat(async |admin| {
-                let stream = admin.stream(&partition_name(source.name(), partition));
+                let stream = admin.partition(source.name(), partition);
                 stream.trim(stream.info().await?.expect("it exists").next_offset).await
             });
         }

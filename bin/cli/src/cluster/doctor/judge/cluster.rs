@@ -117,7 +117,7 @@ fn consumers(cluster: &ClusterFacts, found: &mut Findings) {
 
     for CursorInfo { name, stream, .. } in cluster.cursors.iter().filter(|cursor| cursor.full) {
         let what = format!("the work queue {name} of {stream:?} gives out no new records: too many are unfinished");
-        let advice = "`graven cursor info NAME --stream STREAM` shows their errors; fix the cause, then use `graven cursor retry` or `skip`";
+        let advice = "`graven cursor info NAME --stream STREAM`, or with `--topic TOPIC`, shows their errors; fix the cause, then use `graven cursor retry` or `skip`";
         found.add(Level::Warning, "queue_full", None, what, advice);
     }
 }
