@@ -80,14 +80,14 @@ pub(crate) const LAST_ID: &str = "lastEventId";
 /// short event stream with status 200, because `EventSource` does not reconnect after an error
 /// status.
 pub(crate) fn refusal(parts: &Parts, error: HttpError) -> Response<Body> {
-    let comment = error.to_json();
+    let comment = error_comment(&error);
     let response = error.into_response();
     let is_temporary = matches!(response.status(), StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
     if !is_temporary || !wants_events(parts) {
         return response;
     }
 
-    let text = format!("retry: {}\n\n: {}\n\n", PAUSE.as_millis(), comment.trim_end());
+    let text = format!("retry: {}\n\n{comment}", PAUSE.as_millis());
     let first = futures_util::stream::iter([Ok(BodyFrame::data(Bytes::from(text)))]);
     let end = futures_util::stream::once(async { tokio::time::sleep(PAUSE).await }).filter_map(async |()| None);
     let closes = response.headers().get(CONNECTION).map(|value| (CONNECTION, value.clone()));
@@ -96,6 +96,11 @@ pub(crate) fn refusal(parts: &Parts, error: HttpError) -> Response<Body> {
     response.headers_mut().extend(closes);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(EVENTS));
     response
+}
+
+/// An error as a comment of an event stream.
+pub(crate) fn error_comment(error: &HttpError) -> String {
+    format!(": {}\n", error.to_json())
 }
 
 fn wants_events(parts: &Parts) -> bool {

@@ -124,11 +124,22 @@ async fn read(
         Some(_) if lists => Err(HttpError::usage("`list` and `watch` cannot be combined; send two requests")),
         Some(after) => {
             query.finish()?;
+            check_reached(by, after).await?;
             by.node.check_remembered(after).await?;
             Ok(watch_events(port, by, name, after))
         }
         None => list(by, name, query).await,
     }
+}
+
+/// Fails if no change has got the revision `after` yet. A watch from there would skip changes.
+async fn check_reached(by: &Admitted, after: u64) -> Result<(), Failure> {
+    let revision = by.keys(&KeyRange::Key(String::new())).await?.revision;
+    if after <= revision {
+        return Ok(());
+    }
+    let message = format!("the keys are only at revision {revision}; list them again, and watch from there");
+    Err(Failure::refused(ErrorCode::Conflict, message).with("revision", revision))
 }
 
 const VALUE_LIMIT: BodyLimit = BodyLimit { bytes: VALUE_BYTES_MAX, of: "a value may have" };

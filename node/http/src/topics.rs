@@ -2,14 +2,14 @@
 
 use graven_net::server::{ErrorCode, Failure};
 use graven_net::tls::Access;
-use graven_node::handle::Admitted;
+use graven_node::handle::{Admitted, ClientFeed, StreamFeed};
 use graven_node::render::topics::{JsonWhole, json_group, json_topic_in_log};
 use graven_node::render::transaction_input::only_partition_zero;
 use graven_protocol::archive::{CreateCompacted, IsCompacted};
 use graven_protocol::scheduled::DescribeScheduled;
 use graven_protocol::stream_retention::CreateStream;
 use graven_protocol::topic_info::{DescribeGroups, DescribePartitions, ListTopics};
-use graven_protocol::topic_work::CountPartitions;
+use graven_protocol::topic_work::{CountPartitions, checked_partition};
 use graven_protocol::topics::{CreateTopic, PARTITIONS_MAX, Settings};
 use hyper::Response;
 use hyper::header::{HeaderMap, HeaderValue};
@@ -177,8 +177,51 @@ pub(crate) async fn cached_partition_count(by: &Admitted, topic: &str) -> Result
     Ok(by.cached_partition(topic, 0, Access::Read).await?.topic.partitions())
 }
 
-/// A warning for a request that names `stream`, if that stream is only partition 0 of a topic with
-/// several partitions. `None` also if the lookup fails.
+/// The name of the stream that is partition `number` of `topic`.
+pub(crate) async fn partition_stream(by: &Admitted, topic: &str, number: u32) -> Result<String, Failure> {
+    match by.cached_partition(topic, number, Access::Read).await {
+        Ok(partition) => Ok(partition.stream.info.name.clone()),
+        Err(_) => checked_partition(topic, number, by.run(&CountPartitions(topic.to_owned())).await?),
+    }
+}
+
+/// Whether a request names a stream for the first time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Naming {
+    New,
+    /// The caller has been following the stream.
+    Followed,
+}
+
+/// Fails if `stream` is only partition 0 of a topic with several partitions, as far as this node
+/// knows. A missing or forbidden stream is left to the request itself.
+pub(crate) async fn check_not_topic(by: &Admitted, stream: &str, naming: Naming) -> Result<(), Failure> {
+    check_partitions(stream, cached_partition_count(by, stream).await.unwrap_or(1), naming)
+}
+
+/// Fails if `stream`, which `feed` follows, has become a topic with several partitions.
+pub(crate) fn check_not_grown(stream: &str, feed: &ClientFeed) -> Result<(), Failure> {
+    check_partitions(stream, feed.stream().map_or(1, StreamFeed::partitions), Naming::Followed)
+}
+
+fn check_partitions(stream: &str, count: u32, naming: Naming) -> Result<(), Failure> {
+    if count <= 1 {
+        return Ok(());
+    }
+
+    let (code, verb) = match naming {
+        Naming::New => (ErrorCode::Usage, "is"),
+        Naming::Followed => (ErrorCode::Conflict, "has become"),
+    };
+    let message = format!(
+        "{stream:?} {verb} a topic of {count} partitions; name all with topic={stream}, or one with \
+         topic={stream}&partition=0. In a client, use topic(NAME) or topic(NAME, 0); at /v1/stream/NAME, partition=0"
+    );
+    Err(Failure::refused(code, message).with("partitions", u64::from(count)))
+}
+
+/// A warning for an append of keyed records to `stream`, if that stream is only partition 0 of a
+/// topic with several partitions. `None` also if the lookup fails.
 pub(crate) async fn partition_warning(by: &Admitted, stream: &str) -> Option<String> {
     let count = cached_partition_count(by, stream).await.ok()?;
     (count > 1).then(|| only_partition_zero(stream, count))

@@ -133,10 +133,14 @@ fn readers_of_a_part_are_told_what_compaction_has_removed() {
     graven(&dev, "read --topic users --from 1 --strict", "").expect(4);
 
     let get = |query| curl(&[&dev.url(1, &format!("/v1/log?topic=users&{query}"))]);
-    assert!(get("from=1").expect(200).head.contains("graven-tombstones-end: 2"));
-    get("from=1&strict=true").expect(409);
-    get("from=2&strict=true").expect(200);
-    get("strict=true").expect(200);
+    for query in ["from=1", "offsets=1", "from=1&skip_trimmed=true&strict=true", "from=1&live=sse&lastEventId=0"] {
+        assert!(get(query).expect(409).json()["error"]["details"]["tombstones_end"].is_u64(), "{query}");
+    }
+    assert!(get("from=1&skip_trimmed=true").expect(200).head.contains("graven-tombstones-end: 2"));
+    assert!(get("offsets=1&skip_trimmed=true").expect(200).head.contains("graven-warning"));
+    for query in ["from=2", "from=-3", "from=@-1h", "strict=true", "live=sse&until=end&lastEventId=0"] {
+        get(query).expect(200);
+    }
 
     runtime.block_on(async {
         let mut replay = client.stream("users").subscribe_with(SubscribeOptions::replay()).await.expect("begun");

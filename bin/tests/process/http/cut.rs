@@ -6,7 +6,8 @@ use std::process::{Child, Stdio};
 use graven_test_support::isolated;
 
 use super::access::Secured;
-use super::has_curl;
+use super::whole_reads::event_ids;
+use super::{curl, has_curl};
 use crate::common::{Dev, PATIENCE, signal, wait_for, wait_for_exit};
 
 /// 20 MB, more than the buffers between a node and its caller hold.
@@ -50,6 +51,33 @@ fn a_read_that_is_cut_off_by_a_revoked_token_does_not_look_complete() {
     for (version, reader) in readers {
         assert!(!looks_complete(reader), "{version}: curl reports a truncated response as complete");
     }
+}
+
+#[test]
+fn a_read_that_a_trim_overtakes_fails_unless_it_skips() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    dev.run_with(&["append", "--batch", "1000", "--stream", "s"], &lines()).expect(0);
+    let begin = |query: &str| begin_to_read(&[&dev.url(1, &format!("/v1/log?{query}"))]);
+    let failing = ["", "stream=s", "topic=s", "prefix=s&live=sse&until=end"].map(|query| (query, begin(query)));
+    let skipping = begin("topic=s&skip_trimmed=true");
+    let mut follower = begin("topic=s&live=sse");
+
+    dev.run(&["trim", "--before", "19999"]).expect(0);
+    for (query, reader) in failing {
+        assert!(!looks_complete(reader), "{query}");
+    }
+    assert!(looks_complete(skipping));
+
+    let mut events = String::new();
+    follower.stdout.take().expect("piped").read_to_string(&mut events).expect("text");
+    wait_for_exit(&mut follower, PATIENCE);
+    assert!(events.trim_end().lines().next_back().is_some_and(|line| line.contains(r#""code":"trimmed""#)));
+
+    let last = event_ids(&events).pop().expect("an id");
+    curl(&[&dev.url(1, &format!("/v1/log?topic=s&live=sse&lastEventId={last}"))]).expect(410);
 }
 
 #[test]

@@ -84,7 +84,7 @@ fn what_users_store_stays_text() {
 }
 
 #[test]
-fn followers_get_an_event_for_trimmed_records() {
+fn followers_pass_trimmed_records_only_if_they_ask_to() {
     if !has_curl() {
         return;
     }
@@ -92,13 +92,15 @@ fn followers_get_an_event_for_trimmed_records() {
     dev.run_with(&["append"], b"0\n1\n2\n3\n").expect(0);
     dev.run(&["trim", "--before", "2"]).expect(0);
     assert_eq!(curl(&[&dev.url(1, "/v1/log?live=sse&from=0")]).expect(410).code(), "trimmed");
-    let resumed = curl(&[&dev.url(1, "/v1/log?live=sse&until=4"), "-H", "last-event-id: 0"]).expect(200).body;
-    let gap = "id: 1\ndata: {\"trimmed\":{\"from\":1,\"to\":2}}\n\nid: 2\n";
-    assert!(resumed.contains(gap), "a browser would not reconnect after an error: {resumed}");
+    let resume = |more: &str| curl(&[&dev.url(1, &format!("/v1/log?live=sse&until=4{more}")), "-Hlast-event-id: 0"]);
+    assert_eq!(resume("").expect(410).code(), "trimmed");
+    let resumed = resume("&skip_trimmed=true").expect(200).body;
+    let gap = "id: 1\ndata: {\"trimmed\":{\"from\":1,\"to\":2}}\n\nid: 1@0\n\nid: 2\n";
+    assert!(resumed.contains(gap), "{resumed}");
     let done = curl(&[&dev.url(1, "/v1/log?live=sse&until=4"), "-H", "last-event-id: 3"]);
     assert_eq!((done.status, done.body.as_str()), (204, ""), "a browser does not reconnect after a 204");
     let some = curl(&[&dev.url(1, "/v1/log?live=sse&until=4&count=1")]).expect(200).body;
-    assert!(some.starts_with("retry: 1000\n\nid: 2\ndata: {") && some.trim_end().lines().count() == 4, "{some}");
+    assert!(some.starts_with("retry: 1000\n\nid: 2\ndata: {") && some.ends_with("}\n\nid: 2@0\n\n"), "{some}");
 }
 
 #[test]

@@ -93,4 +93,5 @@ fn a_watch_of_quiet_keys_keeps_its_place() {
     let revision = put["revision"].as_u64().expect("a number");
     assert_eq!(resumed.event(), Some((revision, json!({"key": "cfg/a", "revision": revision, "value": "2"}))));
     curl(&[&key(1, "cfg/?watch=0"), "-H", "last-event-id: x"]).expect(400);
+    curl(&[&key(1, &format!("cfg/?watch={}", u64::MAX))]).expect(409);
 }

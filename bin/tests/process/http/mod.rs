@@ -27,6 +27,7 @@ mod topic_work;
 mod topics;
 mod transactions;
 mod ttl;
+mod whole_reads;
 mod work;
 
 use std::io::{BufRead, BufReader};

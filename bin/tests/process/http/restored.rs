@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use super::whole_reads::event_ids;
 use super::{Reply, curl, has_curl};
 use crate::backup::restore_command;
 use crate::bare_cluster::Bare;
@@ -29,37 +30,46 @@ fn next_offset(reply: &Reply) -> String {
     lines.find_map(|line| line.strip_prefix("stream-next-offset: ")).expect("an offset").trim().to_owned()
 }
 
+const SOURCES: [&str; 3] = ["stream=chat", "topic=chat", "from=start"];
+
 /// The ways in which a reader can store the end of the stream `chat`.
 struct Stored {
     offset: String,
-    event: String,
+    /// The last event id of each of [`SOURCES`].
+    events: [String; 3],
     after: String,
 }
 
 fn store(get: impl Fn(&str) -> Reply) -> Stored {
-    let events = get("/v1/log?stream=chat&live=sse&until=end").body;
+    let last_id = |source| {
+        let events = get(&format!("/v1/log?{source}&live=sse&until=end")).body;
+        event_ids(&events).pop().expect("an id").to_owned()
+    };
     let records = get("/v1/log?topic=chat").body;
     let last: Value = serde_json::from_str(records.lines().last().expect("a record")).expect("JSON");
     Stored {
         offset: next_offset(&get("/v1/stream/chat")),
-        event: events.lines().filter_map(|line| line.strip_prefix("id: ")).next_back().expect("an id").to_owned(),
+        events: SOURCES.map(last_id),
         after: format!("{}-{}", last["log_offset"], last["timestamp"]),
     }
 }
 
-/// The statuses of four requests that resume, and the exit code of a command that does.
-fn resume(bare: &Bare, Stored { offset, event, after }: &Stored) -> ([u16; 4], i32) {
+/// The statuses of six requests that resume, and the exit code of a command that does.
+fn resume(bare: &Bare, Stored { offset, events, after }: &Stored) -> ([u16; 6], i32) {
+    let follow = |at: usize| format!("/v1/log?{}&live=sse&until=end&lastEventId={}", SOURCES[at], events[at]);
     let paths = [
         format!("/v1/stream/chat?offset={offset}"),
-        format!("/v1/log?stream=chat&live=sse&until=end&lastEventId={event}"),
+        follow(0),
+        follow(1),
+        follow(2),
         format!("/v1/log?topic=chat&after={after}"),
         format!("/v1/log?prefix=ch&after={after}"),
     ];
     (paths.map(|path| get(bare, &path).status), bare.run(&["read", "--topic", "chat", "--after", after], b"").code())
 }
 
-const ACCEPTED: ([u16; 4], i32) = ([200; 4], 0);
-const REFUSED: ([u16; 4], i32) = ([410, 410, 409, 409], 4);
+const ACCEPTED: ([u16; 6], i32) = ([200; 6], 0);
+const REFUSED: ([u16; 6], i32) = ([410, 410, 409, 409, 409, 409], 4);
 
 #[test]
 fn a_reader_resumes_within_the_restored_records_and_is_refused_beyond_them() {
@@ -84,6 +94,7 @@ fn a_reader_resumes_within_the_restored_records_and_is_refused_beyond_them() {
     first.run(&["append", "--stream", "chat"], b"b\nc\n").expect(0);
     assert_eq!([&within, &of_first, &beyond].map(|stored| resume(&first, stored)), [ACCEPTED, ACCEPTED, REFUSED]);
     assert_eq!(get(&first, &format!("/v1/stream/chat?offset={}", within.offset)).body, "abc");
+    assert_eq!(get(&first, &format!("/v1/stream/chat?offset={}", beyond.offset)).code(), "conflict");
 
     let second = restored(&backup);
     second.run(&["append", "--stream", "chat"], b"d\ne\nf\n").expect(0);

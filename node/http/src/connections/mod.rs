@@ -348,5 +348,6 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// Size of an HTTP connection's read buffer and of its write buffer. A request's headers must fit
 /// into the read buffer.
 const BUFFER_BYTES: usize = 64 << 10;
-const HEADER_BYTES: u32 = 16 << 10;
+/// Leaves room for the `offsets` of 1,024 partitions, which take up to 23 KiB.
+const HEADER_BYTES: u32 = 32 << 10;
 const HTTP2_STREAMS: u32 = 128;

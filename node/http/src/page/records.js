@@ -34,6 +34,9 @@ const partitionName = (topic, partition) => (partition ? `${topic}/${partition}`
 /// A record's position for `from` and `until`. Those of a whole topic count in the log's offsets.
 const placeOf = (record) => record.log_offset ?? record.offset;
 
+/// Lets a jump to a time show the records that remain from then on.
+const withSkips = (range) => (String(range.from).startsWith("@") ? { ...range, skip_trimmed: true } : range);
+
 /// Describes a topic, or only its partition `number`, or the whole log if `name` is null.
 async function describe(name, number, signal) {
   if (name == null) return describeLog(signal);
@@ -99,7 +102,8 @@ function createRecord(stream, record) {
     mark("size quiet", size(record.size)),
   ];
   return createEntry(cells.filter(Boolean), async () => {
-    const range = { stream, from: record.offset, count: 1 };
+    const source = partition === 0 ? { topic: stream, partition } : { stream };
+    const range = { ...source, from: record.offset, count: 1, strict: false };
     const [found] = record.cut ? await getLines("/v1/log", { ...range, preview: OPENED_BYTES }) : [record];
     if (found?.id !== record.id) throw new Error("the record no longer exists");
     const link = create("a", { href: withQuery("/v1/log", range), download: `${found.id}.json` }, "Download as JSON");
@@ -226,9 +230,12 @@ class Reader {
     this.showRecords(this.records);
   }
 
-  /// The parameters of `/v1/log` that name the records of this view.
+  /// The parameters of `/v1/log` that name the records of this view. The page builds no table of
+  /// keys, so removed tombstones do not matter to it.
   get target() {
-    return this.source.isTopic ? { topic: this.name } : { stream: this.streamOf(this.source) };
+    const { isTopic, partition, partitions } = this.source;
+    if (partitions.length <= 1) return { stream: this.name, strict: false };
+    return { topic: this.name, partition: isTopic ? null : partition, strict: false };
   }
 
   streamOf({ partition }) {
@@ -253,13 +260,13 @@ class Reader {
   }
 
   async read(range) {
-    const parameters = { ...this.target, count: this.limit, preview: PREVIEW_BYTES, ...range };
+    const parameters = { ...this.target, count: this.limit, preview: PREVIEW_BYTES, ...withSkips(range) };
     const begun = performance.now();
     const lines = await getLines("/v1/log", parameters, this.signal).finally(() => {
       const isSlow = performance.now() - begun > SLOW_READ_MS;
       this.window = isSlow ? parameters.count / 8 / RECORDS_MAX : Math.min(1, 2 * this.window);
     });
-    return lines.slice(lines.findLastIndex((line) => line.trimmed) + 1);
+    return lines.filter((line) => !line.trimmed);
   }
 
   async readNewest() {

@@ -43,7 +43,8 @@ class Search {
       const batch = Math.min(reader.limitOf(SEARCH_BATCH), SEARCH_RECORDS_MAX - this.searched);
       // One record more than the last batch may compare tells whether any are left.
       const range = { from: this.last ? placeOf(this.last) + 1 : reader.clamped(this.from), count: batch + 1 };
-      const lines = await getLines("/v1/log", { ...reader.target, ...range, preview: SEARCHED_BYTES }, reader.signal);
+      const parameters = { ...reader.target, ...withSkips(range), preview: SEARCHED_BYTES };
+      const lines = await getLines("/v1/log", parameters, reader.signal);
       const records = lines.filter((line) => !line.trimmed);
       let compared = 0;
       for (; compared < Math.min(batch, records.length) && !this.isFull; compared++) this.compare(records[compared]);

@@ -1,4 +1,4 @@
-//! Positions in a stream, as HTTP clients store them.
+//! Positions in a stream or in the log, as HTTP clients store them.
 //!
 //! A dropped stream's name can be used again, and its offsets then restart. So a position includes
 //! the stream's id, and is refused for any other stream. A position without an id, which earlier
@@ -8,9 +8,10 @@
 //! therefore begins a new *history* of the log, and positions include the history's id. A position
 //! from another history is refused if it lies beyond the restored records.
 
-use graven_node::handle::{Admitted, IssuedPosition, NodeHandle};
-use graven_protocol::levels::STREAM_POSITIONS_LEVEL;
-use graven_protocol::streams::StreamInfo;
+use graven_net::server::{ErrorCode, Failure, Start, SubscribeRequest};
+use graven_node::handle::{Admitted, IssuedPosition, NodeHandle, ReadPosition};
+use graven_protocol::positions::ReadSource;
+use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_replica::StreamOffset;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
@@ -25,25 +26,14 @@ pub(crate) struct Position {
     pub(crate) stream: u64,
     /// The id of the log's history when the position was issued. Each restore begins a new history;
     /// the id is 0 if the log was never restored.
-    history: u64,
+    pub(crate) history: u64,
 }
 
 impl Position {
     /// Creates the position to send to a client, for offset `next` in the stream with the id
     /// `stream`.
     pub(crate) fn new(node: &NodeHandle, stream: u64, next: u64) -> Position {
-        let names_stream = node.members().borrow().feature_level >= STREAM_POSITIONS_LEVEL;
-        if names_stream && stream != 0 {
-            Position { next, stream, history: node.history() }
-        } else {
-            Position::bare(next)
-        }
-    }
-
-    /// A position that consists of only the offset `next`, without the ids of a stream and of the
-    /// log's history.
-    pub(crate) fn bare(next: u64) -> Position {
-        Position { next, stream: 0, history: 0 }
+        Position { next, stream, history: node.history() }
     }
 
     /// Formats an offset of the Durable Streams protocol, `OFFSET_STREAM[_HISTORY]`. All parts are
@@ -69,26 +59,6 @@ impl Position {
         Some(Position { next: parts.next()??, stream: parts.next()??, history: parts.next().unwrap_or(Some(0))? })
     }
 
-    /// Formats this position as a server-sent event without data, for `/v1/log`. The event id is
-    /// the offset before `next`, or -1 if there is none. `@STREAM` and `@HISTORY` are appended if
-    /// the position has them.
-    pub(crate) fn event(self) -> String {
-        let last = i128::from(self.next) - 1;
-        match self {
-            Position { stream: 0, .. } => format!("id: {last}\n\n"),
-            Position { stream, history: 0, .. } => format!("id: {last}@{stream}\n\n"),
-            Position { stream, history, .. } => format!("id: {last}@{stream}@{history}\n\n"),
-        }
-    }
-
-    /// Parses the id of a `/v1/log` event, and returns the position after that event.
-    pub(crate) fn after_event(id: &str) -> Option<Position> {
-        let (last, rest) = id.split_once('@').unwrap_or((id, "0"));
-        let (stream, history) = rest.split_once('@').unwrap_or((rest, "0"));
-        let next = if last == "-1" { 0 } else { last.parse::<u64>().ok()?.checked_add(1)? };
-        Some(Position { next, stream: stream.parse().ok()?, history: history.parse().ok()? })
-    }
-
     /// Fails with 410 if this position is not valid in the stream `info`: it belongs to another
     /// stream, or to records that a restore has lost.
     pub(crate) async fn check(self, by: &Admitted, info: &StreamInfo) -> Result<(), HttpError> {
@@ -97,10 +67,30 @@ impl Position {
             return Ok(());
         }
         match by.foreign_position(info, IssuedPosition { next: StreamOffset(next), stream, history }).await? {
+            Some(_) if stream == info.id => Err(HttpError::from(lost_by_restore()).status(StatusCode::GONE)),
             Some(failure) => Err(HttpError::from(failure).status(StatusCode::GONE)),
             None => Ok(()),
         }
     }
+
+    /// Fails if a restore has lost the record before this log offset. `source` is the log, a topic
+    /// or a prefix.
+    pub(crate) async fn check_in_log(self, by: &Admitted, source: &ReadSource) -> Result<(), Failure> {
+        if self.history == by.node.history() {
+            return Ok(());
+        }
+
+        let restored = StreamStart::Time(by.node.shared_before_ms(self.history).await?);
+        let request = SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: true, resume: false };
+        let shared_end = by.read(source, ReadPosition::At(restored), &request).await?.from;
+        if self.next <= shared_end { Ok(()) } else { Err(lost_by_restore()) }
+    }
+}
+
+/// The error for a reader whose last record is not in the log's present history.
+pub(crate) fn lost_by_restore() -> Failure {
+    let message = "the cluster was restored, and lacks the record before this position; read from the beginning";
+    Failure::refused(ErrorCode::Conflict, message)
 }
 
 #[cfg(test)]
@@ -108,13 +98,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_survives_both_formats() {
+    fn a_position_survives_its_text() {
         for (next, stream, history) in [(0, 0, 0), (0, 7, 0), (1, 0, 0), (42, 3_770_000_000_000_001, 0), (1, 7, 9)] {
             let position = Position { next, stream, history };
             assert_eq!(Position::parse_offset(&position.offset_text()), Some(position));
-            let event = position.event();
-            let id = event.strip_prefix("id: ").and_then(|id| id.strip_suffix("\n\n")).expect("only an id");
-            assert_eq!(Position::after_event(id), Some(position));
         }
     }
 
@@ -122,9 +109,6 @@ mod tests {
     fn other_formats_are_refused() {
         for wrong in ["", "42", "_", "42_0", "+000000000000042_0000000000000000", "000000000000004a_0000000000000000"] {
             assert_eq!(Position::parse_offset(wrong), None, "{wrong}");
-        }
-        for wrong in ["x", "-2", "1@", "1@2@", "1@2@3@4", "@1", &u64::MAX.to_string()] {
-            assert_eq!(Position::after_event(wrong), None, "{wrong}");
         }
     }
 }

@@ -75,7 +75,7 @@ impl Replay {
 /// What compaction had removed when a read began.
 pub(crate) struct Removed {
     compacted: Compacted,
-    tombstones: RemovedTombstones,
+    pub(crate) tombstones: RemovedTombstones,
     /// The offset at which the read begins.
     from: u64,
 }
@@ -90,8 +90,9 @@ impl Removed {
     }
 
     /// Fails if a resuming reader may have missed a tombstone, and would keep the deleted key.
-    pub(crate) fn check_resume(&self) -> Result<(), Failure> {
-        self.tombstones.check_since(RemovedTombstones::default(), self.from)
+    /// Removals up to `version` do not concern the reader.
+    pub(crate) fn check_since(&self, version: u64) -> Result<(), Failure> {
+        self.tombstones.check_since(RemovedTombstones { end: 0, version }, self.from)
     }
 
     pub(crate) fn describe(&self, headers: &mut HeaderMap) {

@@ -37,8 +37,7 @@ pub(crate) struct ResolvedSource {
 
 impl Source {
     pub(crate) fn of(query: &mut Query) -> Result<Source, HttpError> {
-        let partition =
-            query.parsed("partition", |text| text.parse().map_err(|_| format!("{text:?} is not a number")))?;
+        let partition = query.partition()?;
         match (query.take("stream"), query.take("topic"), partition, query.take("prefix")) {
             (None, None, None, None) => Ok(Source::Log),
             (Some(name), None, None, None) => Ok(Source::Stream(name)),
@@ -54,6 +53,10 @@ impl Source {
 
     pub(crate) fn is_stream(&self) -> bool {
         matches!(self, Source::Stream(_) | Source::Partition(..))
+    }
+
+    pub(crate) fn has_offsets(&self) -> bool {
+        matches!(self, Source::Topic(_, offsets) if !offsets.is_empty())
     }
 
     pub(crate) fn selection(&self) -> Selection {
@@ -94,15 +97,15 @@ impl Source {
 }
 
 /// The value of the header `Graven-Source`, for a read of a topic or a prefix. The value changes
-/// when a reader's saved log offsets become invalid: after a restore, or when the topic is dropped
-/// and created again.
+/// when a reader's saved log offsets become invalid: after a restore from a backup, or when the
+/// topic is dropped and created again.
 pub(crate) fn source_id(by: &Admitted, set: &StreamSet) -> Option<HeaderValue> {
     let topic = if let StreamSet::Topic { id, .. } = set { *id } else { 0 };
     HeaderValue::try_from(format!("{:x}-{topic:x}", by.node.identity().cluster)).ok()
 }
 
-/// Checks the `offsets` at which a read of `topic` begins. Returns the error for a strict reader,
-/// if compaction has removed a tombstone after one of them.
+/// Checks the `offsets` at which a read of `topic` begins. Returns the error for the reader, if
+/// compaction has removed a tombstone after one of them.
 pub(crate) async fn check_offsets(by: &Admitted, topic: &str, offsets: &[u64]) -> Result<Option<Failure>, Failure> {
     let partitions = by.all_partitions(topic, Access::Read).await?;
     let mut missed = None;

@@ -79,6 +79,10 @@ impl Query {
         self.parsed(name, |text| text.parse().map_err(|_| format!("{text:?} is not a number")))
     }
 
+    pub(crate) fn partition(&mut self) -> Result<Option<u32>, HttpError> {
+        self.parsed("partition", |text| text.parse().map_err(|_| format!("{text:?} is not a number")))
+    }
+
     /// Removes and parses the parameter `preview`. If the parameter is missing, records and values
     /// are not shortened.
     pub(crate) fn preview(&mut self) -> Result<Preview, HttpError> {

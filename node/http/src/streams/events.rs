@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::reads::{Kind, Messages, Reader, next_cursor, trimmed};
 use crate::body::{Body, BodyError, streamed};
-use crate::events::{COMMENT, LiveEvents};
+use crate::events::{COMMENT, LiveEvents, error_comment};
 use crate::read::READ_BYTES;
 
 /// An event stream is ended after this long and the client reconnects. The limit lets HTTP caches
@@ -198,6 +198,9 @@ impl Events {
                     item = self.feed.next(READ_BYTES) => item,
                     () = live.stopped() => return None,
                 };
+                if let Err(failure) = self.reader.check_whole(&self.feed) {
+                    return Some(Ok(self.fail(failure)));
+                }
                 match item {
                     FeedItem::Frames(frames) => {
                         if self.waiting.next == self.next {
@@ -221,7 +224,8 @@ impl Events {
                     }
                     FeedItem::CaughtUp { .. } => {}
                     FeedItem::End(failure) if failure.code == ErrorCode::Closed => {}
-                    FeedItem::Trimmed { .. } | FeedItem::Done | FeedItem::End(_) => return None,
+                    FeedItem::Trimmed { to, .. } => return Some(Ok(self.fail(trimmed(to)))),
+                    FeedItem::Done | FeedItem::End(_) => return None,
                 }
             }
 
@@ -236,6 +240,12 @@ impl Events {
             self.control_event(position, &mut out);
             return Some(Ok(out.into()));
         }
+    }
+
+    /// Ends the response with a comment that tells the error. A reconnection is then refused.
+    fn fail(&mut self, failure: Failure) -> Bytes {
+        self.until = Instant::now();
+        error_comment(&failure.into()).into()
     }
 
     /// Appends the unsent messages to `out` as one server-sent event.

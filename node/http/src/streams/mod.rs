@@ -45,7 +45,7 @@ use super::append::{
 };
 use super::body::{Body, LINES, Received, empty, full, json_response, typed};
 use super::errors::HttpError;
-use super::topics::{TopicHeaders, listed};
+use super::topics::{TopicHeaders, listed, partition_stream};
 use crate::read::positions::Position;
 use crate::request::headers::{charset, is_utf8};
 use crate::request::query::{Query, Selection, path_name};
@@ -81,19 +81,26 @@ pub(crate) async fn answer(
     body: &mut Option<Incoming>,
     name: &str,
 ) -> Result<Response<Body>, HttpError> {
-    let name = path_name(name)?;
+    let mut name = path_name(name)?;
     let mut query = Query::of(parts)?;
+    let is_on_records = matches!(parts.method, Method::GET | Method::HEAD | Method::POST);
+    let partition = if is_on_records { query.partition()? } else { None };
+    if let Some(number @ 1..) = partition {
+        name = partition_stream(by, &name, number).await?;
+    }
+
     if matches!(parts.method, Method::GET | Method::HEAD) {
         // Refuse query parameters that belong to `/v1/log`, because they are probably a mistake.
         // Other unknown parameters are ignored, because HTTP caches may add parameters.
         if let Some(of_log) =
             ["from", "after", "until", "count", "preview"].into_iter().find(|name| query.take(name).is_some())
         {
-            let message =
-                format!("the parameter {of_log} belongs to /v1/log?stream=NAME; this path takes offset and live");
+            let message = format!(
+                "the parameter {of_log} belongs to /v1/log?stream=NAME; this path takes offset, live and partition"
+            );
             return Err(HttpError::usage(message));
         }
-        return reads::answer(port, by, parts, name).await;
+        return reads::answer(port, by, parts, name, partition).await;
     }
 
     by.may_write()?;

@@ -30,7 +30,7 @@ use crate::events::{self, EVENTS};
 use crate::read::positions::Position;
 use crate::read::{READ_BYTES, each_record};
 use crate::request::query::Query;
-use crate::topics::{partition_warning, with_warning};
+use crate::topics::{Naming, check_not_grown, check_not_topic};
 
 const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");
 const CURSOR: HeaderName = HeaderName::from_static("stream-cursor");
@@ -169,6 +169,7 @@ pub(crate) async fn answer(
     by: &Admitted,
     parts: &Parts,
     name: String,
+    partition: Option<u32>,
 ) -> Result<Response<Body>, HttpError> {
     let info = existing(by, &name).await?;
     if parts.method == Method::HEAD {
@@ -178,14 +179,23 @@ pub(crate) async fn answer(
     }
 
     let parameters = ReadParameters::of(parts)?;
+    if partition.is_none() {
+        let has_followed = parameters.live != Live::No && parameters.position.is_some();
+        check_not_topic(by, &name, if has_followed { Naming::Followed } else { Naming::New }).await?;
+    }
     if let Some(position) = parameters.position {
         position.check(by, &info).await?;
     }
 
     // A read without new messages opens no feed, but is a use of the stream too.
     let _in_use = by.node.use_stream(info.id);
-    let reader = Reader { by: by.clone(), live: Arc::clone(&port.live), id: info.id, may_have_gaps: Arc::default() };
-    let warning = partition_warning(by, &name).await;
+    let reader = Reader {
+        by: by.clone(),
+        live: Arc::clone(&port.live),
+        id: info.id,
+        whole_name: partition.is_none().then_some(name),
+        may_have_gaps: Arc::default(),
+    };
 
     let mut attempts = BEGINNING_ATTEMPTS;
     loop {
@@ -209,7 +219,7 @@ pub(crate) async fn answer(
         };
 
         attempts -= 1;
-        match answered.map(|response| with_warning(response, warning.clone())) {
+        match answered {
             // Retry, because the stream's first message was trimmed between the lookup of its
             // offset and the read.
             Err(error) if error.is_trimmed() && parameters.start == StreamStart::Beginning && attempts > 0 => {}
@@ -250,6 +260,8 @@ pub(crate) struct Reader {
     pub(crate) by: Admitted,
     live: Arc<LiveEvents>,
     id: u64,
+    /// The stream's name, unless the request has asked for a partition.
+    whole_name: Option<String>,
     /// This flag is set when the reader opens a compacted stream, whose offsets may have gaps.
     may_have_gaps: Arc<AtomicBool>,
 }
@@ -257,6 +269,11 @@ pub(crate) struct Reader {
 impl Reader {
     pub(crate) fn position(&self, next: u64) -> Position {
         Position::new(&self.by.node, self.id, next)
+    }
+
+    /// Fails if the followed stream has become a part of a topic.
+    pub(crate) fn check_whole(&self, feed: &ClientFeed) -> Result<(), Failure> {
+        self.whole_name.as_ref().map_or(Ok(()), |name| check_not_grown(name, feed))
     }
 
     async fn open(&self, from: u64, until: Option<u64>) -> Result<ClientFeed, Failure> {
@@ -371,6 +388,7 @@ impl Reader {
                 // The node is stopping. The caller polls again, here or at another node.
                 () = live.stopped() => break,
             };
+            self.check_whole(&feed)?;
             match item {
                 Ok(FeedItem::Frames(frames)) => {
                     if messages.next == from {

@@ -10,8 +10,9 @@ use graven_node::config::parse_duration;
 use graven_node::handle::Admitted;
 use graven_node::render::range::{From, parse_from};
 use graven_node::render::topic_work::{add_partition, json_info, json_listed, json_offsets};
-use graven_node::render::{json_listed_cursor, json_task};
+use graven_node::render::{RecordId, json_listed_cursor, json_task};
 use graven_protocol::levels::STAMP_LEVEL;
+use graven_protocol::positions::{CheckPosition, ReadSource};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{DescribeTopicCursor, ManageTopicCursor, TakenFromTopic, TopicManagement};
 use graven_protocol::work::{
@@ -29,7 +30,8 @@ use self::target::{Extent, Target, streams_of};
 use super::HttpPort;
 use super::body::{Body, BodyLimit, LINES, empty, full, json_response, typed};
 use super::errors::HttpError;
-use super::topics::{partition_warning, with_warning};
+use super::streams::existing;
+use super::topics::{Naming, check_not_topic};
 use crate::request::query::Query;
 
 const BODY_LIMIT: BodyLimit = BodyLimit { bytes: 64 << 10, of: "a list of offsets may have" };
@@ -61,6 +63,11 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
             return Err(HttpError::usage("the parameter lagging is for all streams, not for a topic"));
         }
         Some((topic, Extent::Topic)) => return list_of_topic(by, topic).await,
+        Some((stream, Extent::Stream)) => {
+            by.catch_up_on_routing(Some(vec![stream.clone()])).await?;
+            check_not_topic(by, &stream, Naming::New).await?;
+            Some(stream)
+        }
         streams => streams.map(|(stream, _)| stream),
     };
 
@@ -104,6 +111,7 @@ pub(crate) async fn cursor(
         let expected_id = query.number("stream_id")?;
         query.finish()?;
 
+        target.confirm_extent(by).await?;
         let id = target.stream_id(by, expected_id).await?;
         let mut response = json_response(&json!({"offsets": target.create(by, start).await?}));
         // Clients send the id back, which a node below this level may refuse.
@@ -113,13 +121,18 @@ pub(crate) async fn cursor(
         return Ok(response);
     }
 
-    let Target { cursor, extent } = target;
     let sets = parts.method == Method::PUT && query.parsed("set", flag)?.unwrap_or(false);
     let advances = parts.method == Method::PUT && !sets;
     let expected = if advances { query.number("expect")? } else { None };
     let stream_id = if advances { query.number("stream_id")? } else { None };
     query.finish()?;
 
+    // A reader whose stream has become a topic may still store how far it has got.
+    if stream_id.is_none() {
+        target.confirm_extent(by).await?;
+    }
+
+    let Target { cursor, extent } = target;
     match parts.method {
         Method::GET | Method::HEAD if extent == Extent::Topic => {
             let missing = Failure::refused(ErrorCode::NotFound, format!("the topic has no cursor {:?}", cursor.name));
@@ -136,7 +149,12 @@ pub(crate) async fn cursor(
         Method::PUT => {
             let received = port.bodies.receive(by, parts, body, BODY_LIMIT).await?;
             let text = String::from_utf8_lossy(without_mark(&received.bytes));
-            let offset = match parse_from(text.trim()).map_err(HttpError::usage)? {
+            let start = match RecordId::parse(text.trim()) {
+                Ok(id) if advances => From::Offset(offset_after(by, &cursor.stream, stream_id, id).await?),
+                _ => parse_from(text.trim()).map_err(HttpError::usage)?,
+            };
+
+            let offset = match start {
                 start if extent == Extent::Topic => {
                     let set = ManageTopicCursor(cursor.clone(), TopicManagement::Set(start.in_stream()));
                     return Ok(json_response(&json_offsets(&cursor.name, &cursor.stream, &by.run(&set).await?)));
@@ -149,7 +167,7 @@ pub(crate) async fn cursor(
                         None => by.run(&request).await?.0,
                     }
                 }
-                _ => return Err(HttpError::usage("the body must be an offset, unless the URL has &set=true")),
+                _ => return Err(HttpError::usage("the body must be an offset or an id, unless the URL has &set=true")),
             };
             Ok(json_response(&json!({"name": cursor.name, "stream": cursor.stream, "offset": offset})))
         }
@@ -163,6 +181,18 @@ pub(crate) async fn cursor(
         }
         _ => Err(HttpError::method("GET, HEAD, POST, PUT, DELETE")),
     }
+}
+
+/// The offset after the record `id` of `stream`. Fails if a restore has lost that record, because
+/// the cursor would pass other records in its place.
+async fn offset_after(by: &Admitted, stream: &str, stream_id: Option<u64>, id: RecordId) -> Result<u64, HttpError> {
+    // Without a restore, the stream's id already rules out other records.
+    if stream_id.is_none() || by.node.history() != 0 {
+        let stream_id = if let Some(id) = stream_id { id } else { existing(by, stream).await?.id };
+        let source = ReadSource::Stream(stream_id);
+        by.run(&CheckPosition { source, offset: id.offset, timestamp_ms: id.timestamp }).await?;
+    }
+    Ok(id.offset.saturating_add(1))
 }
 
 /// `POST /v1/work/NAME` leases records to a worker. `POST /v1/work/NAME/ACTION` reports the result
@@ -255,6 +285,7 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
         return Err(HttpError::usage("the parameter take needs the parameter worker"));
     }
 
+    target.check_extent(by).await?;
     let until = Instant::now() + wait;
     let mut reply = match target.take(by, &terms, is_ordered).await {
         Err(failure) if failure.code == ErrorCode::NotFound => {
@@ -264,22 +295,18 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
         reply => reply?,
     };
 
-    // Warn the worker if its stream is only partition 0 of a larger topic, because it then misses
-    // the other partitions. This needs a topic lookup, so check only the worker's first request.
-    let warns = target.extent == Extent::Stream && terms.take == 1;
-    let warning = if warns { partition_warning(by, &target.cursor.stream).await } else { None };
-
     while reply.taken.records.is_empty() {
         let permit = tokio::select! {
             permit = target.wait(by, until) => permit?,
             () = port.live.stopped() => None,
         };
         let Some(_permit) = permit else {
+            target.check_extent(by).await?;
             let mut response = empty(StatusCode::NO_CONTENT);
             if reply.is_full || by.is_queue_full(&target.cursor).await.unwrap_or(false) {
                 response.headers_mut().insert(QUEUE, HeaderValue::from_static("full"));
             }
-            return Ok(with_warning(response, warning));
+            return Ok(response);
         };
 
         reply = target.take(by, &terms, is_ordered).await?;
@@ -296,5 +323,5 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
             add_partition(&mut lines, partition);
         }
     }
-    Ok(with_warning(typed(LINES, full(lines)), warning))
+    Ok(typed(LINES, full(lines)))
 }

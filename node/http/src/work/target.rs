@@ -1,19 +1,17 @@
 //! The cursor that a request names with `stream=`, or with `topic=` and `partition=`.
 
 use graven_net::server::Failure;
-use graven_net::tls::Access;
 use graven_node::handle::{Admitted, LeasePermit};
 use graven_protocol::archive::{DescribeCompacted, compacted_work_queue};
 use graven_protocol::streams::StreamStart;
-use graven_protocol::topic_work::{
-    CountPartitions, CreateTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic, checked_partition,
-};
+use graven_protocol::topic_work::{CreateTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic};
 use graven_protocol::topics::split_partition;
 use graven_protocol::work::{CursorName, MoveCursor, TakeWork, Terms, dropped_during_read};
 use tokio::time::Instant;
 
 use crate::errors::HttpError;
 use crate::request::query::{Query, path_name};
+use crate::topics::{Naming, check_not_topic, partition_stream};
 
 /// The kind of target that a request names: a stream, one partition, or a whole topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,18 +25,14 @@ pub(crate) enum Extent {
 /// topic's name if the request covers a whole topic. Returns `None` if the query has none of these
 /// parameters.
 pub(crate) async fn streams_of(by: &Admitted, query: &mut Query) -> Result<Option<(String, Extent)>, HttpError> {
-    let partition = query.parsed("partition", |text| text.parse().map_err(|_| format!("{text:?} is not a number")))?;
+    let partition = query.partition()?;
     match (query.take("stream"), query.take("topic"), partition) {
         (Some(_), Some(_), _) => Err(HttpError::usage("name either a stream or a topic")),
         (_, None, Some(_)) => Err(HttpError::usage("the parameter partition needs the parameter topic")),
         (stream, None, None) => Ok(stream.map(|stream| (stream, Extent::Stream))),
         (None, Some(topic), None) => Ok(Some((topic, Extent::Topic))),
         (None, Some(topic), Some(number)) => {
-            let stream = match by.cached_partition(&topic, number, Access::Read).await {
-                Ok(partition) => partition.stream.info.name.clone(),
-                Err(_) => checked_partition(&topic, number, by.run(&CountPartitions(topic.clone())).await?)?,
-            };
-            Ok(Some((stream, Extent::Partition(number))))
+            Ok(Some((partition_stream(by, &topic, number).await?, Extent::Partition(number))))
         }
     }
 }
@@ -55,6 +49,20 @@ impl Target {
         let missing = || HttpError::usage("name the cursor's stream or topic: ?stream=NAME or ?topic=NAME");
         let (stream, extent) = streams_of(by, query).await?.ok_or_else(missing)?;
         Ok(Target { cursor: CursorName { stream, name: path_name(name)? }, extent })
+    }
+
+    /// Fails if the request names a topic of several partitions as a stream, as far as this node
+    /// knows.
+    pub(crate) async fn check_extent(&self, by: &Admitted) -> Result<(), Failure> {
+        if self.extent == Extent::Stream { check_not_topic(by, &self.cursor.stream, Naming::New).await } else { Ok(()) }
+    }
+
+    /// Like [`Target::check_extent`], but sees every acknowledged change of the partitions.
+    pub(crate) async fn confirm_extent(&self, by: &Admitted) -> Result<(), Failure> {
+        if self.extent == Extent::Stream {
+            by.catch_up_on_routing(Some(vec![self.cursor.stream.clone()])).await?;
+        }
+        self.check_extent(by).await
     }
 
     /// The id of the stream or topic that the request names. Fails if it is not `expected`.
@@ -85,6 +93,7 @@ impl Target {
         if by.compacted(DescribeCompacted::Stream(self.cursor.stream.clone())).await?.is_some() {
             return Err(compacted_work_queue());
         }
+        self.confirm_extent(by).await?;
         self.create(by, start).await.map(drop)
     }
 

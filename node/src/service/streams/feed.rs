@@ -164,6 +164,11 @@ impl StreamFeed {
         self.followed.stream.borrow().as_ref().map(|stream| (stream.next_offset(), stream.info.is_closed))
     }
 
+    /// The number of partitions of the topic that has the stream's name.
+    pub fn partitions(&self) -> u32 {
+        self.followed.stream.borrow().as_ref().map_or(1, |stream| stream.partitions())
+    }
+
     /// Whether compaction has ever been enabled for the stream, so that its offsets may have gaps.
     pub fn may_have_gaps(&self) -> bool {
         self.followed.stream.borrow().as_ref().is_some_and(|stream| stream.may_have_gaps())
