@@ -22,7 +22,7 @@ LARGE = "x" * 9000
 CUT_BYTES = 5000
 
 
-def create_with_short_tombstones(case: Case) -> Any:
+def create_with_short_tombstones(case: Case, *firsts: str) -> Any:
     """Creates a topic in which the tombstone of "ann" will follow a large record."""
     configs = [{"name": "cleanup.policy", "value": "compact"}, {"name": "delete.retention.ms", "value": "0"}]
     kafka = wire.Connection(f"{HOST}:{case.cluster.ports['n1'] + 1}")
@@ -31,26 +31,28 @@ def create_with_short_tombstones(case: Case) -> Any:
     wait_for("the topic", lambda: kafka.call("CreateTopics", topics=topics)["topics"][0]["error"] in (0, 36))
 
     topic = case.client().topic(case.name)
+    for text in firsts:
+        topic.append(text, key=text)
     topic.append("Oslo", key="ann")
     topic.append(LARGE, key="large")
     return topic
 
 
-def delete_for_good(case: Case, topic: Any) -> None:
+def delete_for_good(case: Case, topic: Any, *firsts: str) -> None:
     topic.append([{"$record": {"data": None, "key": "ann"}}, {"$record": {"data": "Rome", "key": "bob"}}])
 
     def is_gone() -> bool:
         case.cluster.run("archive", "now")
         # Another pass may remove the tombstone during this read.
         with contextlib.suppress(ClientError):
-            return texts(topic.read()) == [LARGE, "Rome"]
+            return texts(topic.read()) == [*firsts, LARGE, "Rome"]
         return False
 
     wait_for("the removal of the tombstone", is_gone)
 
 
 @scenario
-def a_missed_tombstone_fails_a_running_read_and_a_strict_one(case: Case) -> None:
+def a_missed_tombstone_fails_a_running_read_and_a_resumed_one(case: Case) -> None:
     topic = create_with_short_tombstones(case)
     proxy, client = case.proxied()
     proxy.cut_after = CUT_BYTES
@@ -65,13 +67,32 @@ def a_missed_tombstone_fails_a_running_read_and_a_strict_one(case: Case) -> None
         with raises("conflict"):
             next(read)
 
-    with raises("conflict"):
-        next(topic.read(after=positions[-1], strict=True))
     case.cluster.run("cursor", "set", "table", "1", "--stream", case.name)
-    with raises("conflict"):
-        next(topic.read(cursor="table", strict=True))
-    assert texts(topic.read(after=positions[-1])) == [LARGE, "Rome"]
-    assert texts(topic.read(strict=True)) == [LARGE, "Rome"]
+    for start in ({"after": positions[-1]}, {"cursor": "table"}):
+        with raises("conflict"):
+            next(topic.read(**start))
+
+        gaps, report = case.gaps()
+        assert texts(topic.read(**start, skip_trimmed=report)) == [LARGE, "Rome"]
+        assert gaps.codes == ["conflict"]
+    assert texts(topic.read(strict=True)) == texts(topic.read(start=-2)) == [LARGE, "Rome"]
+
+
+@scenario
+def a_replay_that_reconnects_does_not_fail_for_earlier_tombstones(case: Case) -> None:
+    topic = create_with_short_tombstones(case, "kept")
+    delete_for_good(case, topic, "kept")
+
+    proxy, client = case.proxied()
+    proxy.cut_after = CUT_BYTES
+    reads = [client.stream(case.name).read(), client.topic(case.name).read(follow=True, cursor="new")]
+    assert [next(read).text for read in reads] == ["kept", "kept"]
+    wait_for("the cuts", lambda: proxy.faults >= len(reads))
+
+    proxy.cut_after = None
+    for read in reads:
+        assert texts(read, 2) == [LARGE, "Rome"]
+        read.leave_loop()
 
 
 @scenario

@@ -13,6 +13,7 @@ function decode(_, value) {
   if (value?.$bytes !== undefined) return Buffer.from(value.$bytes, "hex");
   if (value?.$seconds !== undefined) return value.$seconds * 1000;
   if (value?.$time !== undefined) return new Date(value.$time * 1000);
+  if (value?.$collect !== undefined) return (error) => value.$collect.codes.push(error.code);
   return value?.$record ?? value;
 }
 
@@ -55,6 +56,7 @@ async function exit(on, message) {
 
 async function run({ on, name, args, options }) {
   if (args === null) return on[camel(name)];
+  if (name === "$errors") return { codes: [] };
   if (name === "$next") return (await on.next()).value;
   if (name === "$line") return lineOf((await on.next()).value);
   if (name === "$close") return (await on.return()).value;

@@ -29,6 +29,8 @@ def decode(value: dict[str, Any]) -> Any:
             return seconds
         case {"$time": seconds}:
             return datetime.fromtimestamp(seconds, UTC)
+        case {"$collect": errors}:
+            return errors.append
         case {"$record": fields}:
             return graven.NewRecord(**fields)
     return value
@@ -57,6 +59,16 @@ def line_of(record: graven.Record) -> str:
     return json.dumps({**line, "null": record.is_null, "base64": base64.b64encode(record.data).decode()})
 
 
+class Errors:
+    """Collects the errors that a client passes to a function."""
+
+    def __init__(self) -> None:
+        self.codes: list[str] = []
+
+    def append(self, error: graven.Error) -> None:
+        self.codes.append(error.code)
+
+
 @dataclasses.dataclass
 class Call:
     id: int
@@ -68,6 +80,8 @@ class Call:
     def start(self) -> Any:
         """Returns the result, or an awaitable of it."""
         name, args, a = self.name, self.args, "a" if IS_ASYNC else ""
+        if name == "$errors":
+            return Errors()
         if name == "Client" and IS_ASYNC:
             name = "AsyncClient"
         elif name in ("$next", "$line"):

@@ -12,9 +12,9 @@ import subprocess
 import sys
 import threading
 import time
+import warnings
 import traceback
 import urllib.request
-import warnings
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
@@ -396,9 +396,9 @@ async def cancelled_calls_leave_the_queue(name: str) -> None:
 
 
 @check
-def a_topic_that_is_named_as_a_stream_gives_a_warning(name: str) -> None:
+def an_append_of_keys_to_partition_0_by_the_topics_name_gives_a_warning(name: str) -> None:
     with warnings.catch_warnings(record=True) as caught:
-        list(client.stream(TOPIC).work("w", start="end", wait=0))
+        client.stream(TOPIC).append(name, key="alice")
     assert any("only partition 0" in str(warning.message) for warning in caught)
 
 

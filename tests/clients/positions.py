@@ -10,7 +10,7 @@ from typing import Any
 
 from compaction import CUT_BYTES, LARGE
 from nodes import HOST, PATIENCE_S, wait_for
-from scenarios import Case, raises, texts
+from scenarios import SECOND, Case, raises, texts
 
 SCENARIOS: list[Callable[[Case], None]] = []
 scenario = SCENARIOS.append
@@ -54,6 +54,53 @@ def a_resumed_read_fails_only_for_trims_since_its_start(case: Case) -> None:
     for read in reads:
         with raises("trimmed"):
             next(read)
+
+
+@scenario
+def a_topic_is_not_read_as_a_stream(case: Case) -> None:
+    proxy, client = case.proxied()
+    direct = case.client()
+    direct.stream(case.name).append(["first", LARGE])
+    proxy.cut_after = CUT_BYTES
+    reconnecting = client.stream(case.name).read(follow=True)
+    connected = direct.stream(case.name).read(follow=True, cursor="c")
+    assert texts(reconnecting, 1) + texts(connected, 2) == ["first", "first", LARGE]
+
+    case.cluster.run("stream", "set", case.name, "--partitions=2")
+    direct.stream(case.name).append("last")
+    for read in (reconnecting, connected):
+        with raises("conflict"):
+            next(read)
+    connected.leave_loop()
+
+    stream = direct.stream(case.name)
+    for items in (stream.read(), stream.read(cursor="c"), stream.work("w")):
+        with raises("usage"):
+            next(items)
+    assert texts(direct.topic(case.name, 0).read(cursor="c")) == ["last"]
+
+
+@scenario
+def a_read_from_a_time_fails_for_later_trims(case: Case) -> None:
+    topic = create_uneven(case)
+    with raises("trimmed"):
+        next(topic.read(start="@-1h"))
+
+    gaps, report = case.gaps()
+    assert texts(topic.read(start="@-1h", skip_trimmed=report)) == ["first", LARGE, "last"]
+    assert gaps.codes == ["trimmed"]
+
+
+@scenario
+def a_read_or_list_without_an_answer_is_unavailable(case: Case) -> None:
+    """A node without a leader holds a request for longer than a client waits for it."""
+    proxy = case.proxied()[0]
+    proxy.is_silent = True
+    client = case.client(proxy.url, timeout=SECOND)
+
+    for call in (client.log().read().submit("$next"), client.submit("keys")):
+        with raises("unavailable"):
+            call.result(PATIENCE_S)
 
 
 @scenario

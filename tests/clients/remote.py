@@ -3,7 +3,8 @@
 A call is a line of JSON: `id`, the object that it is `on`, `name`, `args` (null reads a field) and `options`. The
 names `$next`, `$close`, `$enter` and `$exit` stand for each language's loops and blocks. `$line` is `$next`
 with the record as a line of JSON, as over HTTP. The answer has `id`, and `result` or `error`. Values that JSON lacks
-are objects with one field that begins with `$`.
+are objects with one field that begins with `$`. `$errors` makes an object with a list `codes`, and `$collect` is a
+function that adds an error's code to that list.
 """
 
 import itertools

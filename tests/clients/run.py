@@ -18,6 +18,7 @@ from pathlib import Path
 
 import applications
 import bursts
+import cold_copies
 import compaction
 import credentials
 import faults
@@ -153,6 +154,8 @@ class Suite:
         checks |= self.lifecycles(proxied, secured)
         checks |= self.credentials(proxied, secured)
         checks |= self.for_each_client(self.cluster(1), *compaction.SCENARIOS, *positions.SCENARIOS)
+        copied = self.cases("cold", self.cluster(1))
+        checks["cold-copy"] = functools.partial(cold_copies.clients_outlive_a_return_to_a_cold_copy, copied)
         scenarios = [faults.random_faults_neither_repeat_a_write_nor_hide_one, *sessions.SCENARIOS, *SCENARIOS]
         self.together(checks | self.for_each_client(proxied, *scenarios))
         self.bursts(proxied, secured)

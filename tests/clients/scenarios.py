@@ -36,6 +36,11 @@ class Case:
         """Random numbers that `GRAVEN_SEED` repeats."""
         return random.Random(f"{SEED}-{self.name}")
 
+    def gaps(self) -> tuple[Any, dict[str, Any]]:
+        """An object whose `codes` are those of the gaps that reads have skipped, and their `skip_trimmed`."""
+        errors = self.graven.submit("$errors").result(PATIENCE_S)
+        return errors, {"$collect": errors}
+
     def topic(self, client: Any) -> Any:
         self.cluster.run("stream", "create", self.name, "--partitions=3")
         return client.topic(self.name)

@@ -205,10 +205,13 @@ def a_read_skips_trimmed_records_only_if_asked_to(case: Case) -> None:
         (client.topic(case.name, 2), {"start": 0}),
         (topic, {"cursor": "c"}),
     ]
-    for source, start in starts:
+    for (source, start), count in zip(starts, (2, 1, 2), strict=True):
         with raises("trimmed"):
             next(source.read(**start))
-        assert texts(source.read(**start, skip_trimmed=True)) == ["d"]
+
+        gaps, report = case.gaps()
+        assert texts(source.read(**start, skip_trimmed=report)) == ["d"]
+        assert gaps.codes == ["trimmed"] * count
 
     assert texts(topic.read(after=position, follow=True, skip_trimmed=True), 1) == ["d"]
     assert texts(topic.read(cursor="c")) == [], "the cursor has passed the trimmed records too"

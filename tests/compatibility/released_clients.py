@@ -19,6 +19,8 @@ from run import ROOT, check_out, releases
 # client's prefix, or that of a function that a script calls on a line of its own.
 LEFT_OUT = {
     "an_interrupt_within_the_parser_ends_the_call": "it patches the private module graven._responses",
+    "a_topic_that_is_named_as_a_stream_gives_a_warning": "a topic that is named as a stream is now refused",
+    "a_missed_tombstone_fails_a_running_read_and_a_strict_one": "a resumed read now fails without `strict` too",
     "openapi": "it tests the node, and uses no client",
     "load": "it repeats for ten minutes the calls and faults of `pipelines`",
     "crowd": "it tests the node's table of sessions; `python-lifecycles` covers the forks",

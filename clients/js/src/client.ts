@@ -132,7 +132,7 @@ export class Client {
   /** Lists the keys that begin with `prefix`. */
   async keys(prefix = "", options?: Abortable): Promise<Listing> {
     const signal = signalOf(options);
-    const request = { method: "GET", path: "/v1/keys", query: { prefix }, signal, check: checkLastLine };
+    const request = { method: "GET", path: "/v1/keys", query: { prefix }, signal, check: checkLastLine, isRead: true };
     let answer = await this.#nodes.send(request);
     const revision = revisionOf(answer.headers);
     let lines = answer.lines<KeyLine>(["key"]);
@@ -203,10 +203,13 @@ export interface ReadOptions {
   cursor?: string;
   /** Wait for new records; in one stream or partition, until that is closed. */
   follow?: boolean;
-  /** Throw `conflict` instead of a warning, if the read resumes before a removed tombstone. */
+  /** Throw `conflict` for a removed tombstone even if the read starts at a time or at -N. */
   strict?: boolean;
-  /** Continue after records that were trimmed unread, instead of throwing `trimmed`. */
-  skipTrimmed?: boolean;
+  /**
+   * Continue after trimmed records and removed tombstones, and warn of each such gap instead of
+   * throwing. A function is called with the error instead, before the next record is delivered.
+   */
+  skipTrimmed?: boolean | ((skipped: GravenError) => void);
   /** Ends the iteration with the signal's reason. */
   signal?: AbortSignal;
 }

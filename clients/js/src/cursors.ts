@@ -2,7 +2,7 @@
 
 import { abortable, CLEANUP_MS, within } from "./aborts.js";
 import { IN_FLIGHT_MAX } from "./admission.js";
-import { GravenError } from "./errors.js";
+import { GravenError, hasCode } from "./errors.js";
 import { BUSY_MAX_MS, feed, type FeedOptions, type Trimmed } from "./feeds.js";
 import { type RecordLine, StoredRecord } from "./records.js";
 import { type Nodes, type Query, type Request, segment } from "./requests.js";
@@ -13,14 +13,20 @@ const COMMIT_MS = 1000;
 /** The partitions that are stored at once. This leaves room for the client's other calls. */
 const STORING_MAX = IN_FLIGHT_MAX / 2;
 
-type Limits = Pick<Request, "timeoutMs" | "signal">;
+type Limits = Pick<Request, "timeoutMs" | "signal" | "isRead">;
+
+/** The offset of a partition's next record, and the id of the record before it, if it was read. */
+interface Progress {
+  offset: number;
+  id?: string;
+}
 
 export class CursorReader {
   readonly #path: string;
-  // Offsets by partition: handled by the caller, sent without an answer so far, and confirmed. A
+  // Progress by partition: handled by the caller, sent without an answer so far, and confirmed. A
   // partition that has no cursor yet is not in `#stored`.
-  readonly #handled = new Map<number, number>();
-  readonly #sent = new Map<number, number>();
+  readonly #handled = new Map<number, Progress>();
+  readonly #sent = new Map<number, Progress>();
   readonly #stored = new Map<number, number>();
   /** With this id, a later stream of the same name refuses the progress. */
   #streamId?: string | null;
@@ -41,21 +47,21 @@ export class CursorReader {
 
   async *read({ from, ...query }: Query, options: FeedOptions): AsyncGenerator<StoredRecord, void> {
     const { signal } = options;
-    const found = await this.#create({ from }, { signal });
+    const found = await this.#create({ from }, { signal, isRead: true });
     found.forEach((offset, at) => {
       if (offset !== null) this.#stored.set(Number(this.target.partition ?? at), offset);
     });
     const offsets = found.map((offset) => offset ?? 0);
     const start = wholeTopic(this.target) === undefined ? { from: offsets[0] } : { offsets: offsets.join(",") };
 
-    const onSkipped = ({ partition, to }: Trimmed) => this.#onHandled(partition, to);
+    const onSkipped = ({ partition, to }: Trimmed) => this.#onHandled(partition, { offset: to });
     const lines = feed<RecordLine>(this.nodes, "/v1/log", { ...query, ...start }, { ...options, onSkipped });
     try {
       for await (const line of lines) {
         if (this.#error) throw this.#error;
         const deliveredAt = performance.now();
         yield new StoredRecord(line);
-        this.#onHandled(line.partition, line.offset + 1);
+        this.#onHandled(line.partition, { offset: line.offset + 1, id: line.id });
 
         // If each record blocks the event loop for long, a commit in the background would take
         // many seconds.
@@ -78,8 +84,8 @@ export class CursorReader {
     return created.json<{ offsets: (number | null)[] }>(["offsets"]).offsets;
   }
 
-  #onHandled(partition: number | undefined, offset: number): void {
-    this.#handled.set(partition ?? Number(this.target.partition ?? 0), offset);
+  #onHandled(partition: number | undefined, progress: Progress): void {
+    this.#handled.set(partition ?? Number(this.target.partition ?? 0), progress);
     this.#scheduleCommit();
   }
 
@@ -119,7 +125,7 @@ export class CursorReader {
   }
 
   async #storeAll(limits: Limits): Promise<void> {
-    const pending = [...this.#handled].filter(([partition, offset]) => offset > (this.#stored.get(partition) ?? 0));
+    const pending = [...this.#handled].filter(([number, { offset }]) => offset > (this.#stored.get(number) ?? 0));
     const storePending = async () => {
       for (let next; (next = pending.pop()); ) await this.#store(...next, limits);
     };
@@ -130,22 +136,31 @@ export class CursorReader {
     await Promise.all(jobs);
   }
 
-  async #store(partition: number, offset: number, limits: Limits): Promise<void> {
+  async #store(partition: number, progress: Progress, limits: Limits): Promise<void> {
     if (!this.#stored.has(partition)) {
       const [created] = await this.#create({ partition, from: 0 }, limits);
       this.#stored.set(partition, created ?? 0);
     }
-    while ((this.#stored.get(partition) ?? 0) < offset) {
-      await this.#advance(partition, this.#sent.get(partition) ?? offset, limits);
+    while ((this.#stored.get(partition) ?? 0) < progress.offset) {
+      await this.#advance(partition, this.#sent.get(partition) ?? progress, limits);
     }
   }
 
-  async #advance(partition: number, offset: number, limits: Limits): Promise<void> {
+  async #advance(partition: number, progress: Progress, limits: Limits): Promise<void> {
     const query: Query = { ...this.target, expect: this.#stored.get(partition) ?? 0, stream_id: this.#streamId };
     if ("topic" in query) query.partition = partition;
 
-    this.#sent.set(partition, offset);
-    await this.nodes.send({ method: "PUT", path: this.#path, query, body: String(offset), writes: true, ...limits });
+    const { offset, id } = progress;
+    const request = { method: "PUT", path: this.#path, query, writes: true, ...limits };
+    this.#sent.set(partition, progress);
+    try {
+      // With the id, the cursor does not pass other records if a restore has lost the handled ones.
+      await this.nodes.send({ ...request, body: id ?? String(offset) });
+    } catch (error) {
+      // Nodes up to 0.1.8 take only an offset.
+      if (!hasCode(error, "usage") || id === undefined) throw error;
+      await this.nodes.send({ ...request, body: String(offset) });
+    }
     this.#sent.delete(partition);
     this.#stored.set(partition, offset);
   }

@@ -5,7 +5,7 @@ import { GravenError, hasCode, malformed, parseError } from "./errors.js";
 import type { ResponseHeaders } from "./exchanges.js";
 import { Attempts, type Nodes, position, type Query } from "./requests.js";
 import { TombstoneCheck } from "./tombstones.js";
-import { EarlierTrims, type Member } from "./trims.js";
+import { isSet, KnownTrims, type Member } from "./trims.js";
 
 /**
  * An idle node sends a comment about every 5 seconds, so a longer silence is a dead connection.
@@ -27,6 +27,7 @@ export const BUSY_MAX_MS = 50;
 export interface FeedOptions {
   signal?: AbortSignal;
   strict?: boolean;
+  skipTrimmed?: boolean | ((skipped: GravenError) => void);
   /** Called for trimmed records that the query skips, after all earlier items were consumed. */
   onSkipped?: (trimmed: Trimmed) => void;
 }
@@ -36,23 +37,33 @@ export type Trimmed = { to: number; partition?: number };
 
 interface Item extends Member {
   id?: string;
+  timestamp?: number;
   log_offset?: number;
   trimmed?: Trimmed & { gap?: boolean };
 }
 
 /** Yields the JSON of each item. Changes `query` to the position at which the read resumes. */
 export async function* feed<T>(nodes: Nodes, path: string, query: Query, options: FeedOptions): AsyncGenerator<T> {
-  const { signal, strict } = options;
-  const tombstones = new TombstoneCheck(nodes, query, strict);
+  const { signal, strict, skipTrimmed } = options;
+  const report = typeof skipTrimmed === "function" ? skipTrimmed : warn;
+  const tombstones = new TombstoneCheck(query, strict);
   const hasEvents = query.live !== undefined || "watch" in query;
-  const attempts = new Attempts(nodes, { method: "GET", path, query, signal, kind: hasEvents ? "follow" : "call" });
-  const skipsTrimmed = Boolean(query.skip_trimmed);
-  const earlierTrims = new EarlierTrims(query);
+  const kind = hasEvents ? "follow" : "call";
+  const attempts = new Attempts(nodes, { method: "GET", path, query, signal, kind, isRead: true });
+  const trims = new KnownTrims(query);
+  let hasBegun = false;
+  let isReporting = false;
   let silenceMs = SILENCE_MS;
   let source: string | undefined;
   let isConfirmingEnd = false;
   let moves = 0;
   let busySince = performance.now();
+
+  const skip = (skipped: GravenError) => {
+    isReporting = true;
+    report(skipped);
+    isReporting = false;
+  };
 
   for (;;) {
     const connection = await attempts.next();
@@ -65,7 +76,9 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
       connection.ticket.release();
       if (status === 204) return;
       source = checkedSource(source, headers);
-      tombstones.onResponse(headers);
+      hasBegun = true;
+      const skipped = tombstones.onResponse(headers);
+      if (skipped) skip(skipped);
       opened = performance.now();
 
       const parser = new Parser(hasEvents);
@@ -74,7 +87,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
           if (data === undefined) {
             if (id !== undefined && mayResumeAt(id, query)) {
               query.lastEventId = id;
-              earlierTrims.onPosition();
+              trims.onPosition();
             }
             continue;
           }
@@ -83,15 +96,16 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
           // Nodes up to 0.1.8 report the gaps that streams leave in the log.
           if (item.trimmed?.gap) continue;
           if (item.trimmed) {
-            if (earlierTrims.absorbs(item.trimmed)) continue;
-            if (!skipsTrimmed) throw missed(item.trimmed);
+            if (!trims.isNews(item.trimmed)) continue;
+            if (!skipTrimmed) throw missed(item.trimmed);
+            skip(missed(item.trimmed));
             options.onSkipped?.(item.trimmed);
             continue;
           }
 
           hasItems = true;
           tombstones.onRecord();
-          earlierTrims.onRecord(item);
+          trims.onRecord(item);
           signal?.throwIfAborted();
           yield onItem(query, item, id) as T;
 
@@ -120,18 +134,28 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
         continue;
       }
     } catch (error) {
+      // An exception of the caller's function is no failure of the connection.
+      if (isReporting) throw error;
       failure = error;
     } finally {
       connection.close();
     }
 
-    if (earlierTrims.withdrawFrom(query, failure)) continue;
+    if (tombstones.skips(failure)) continue;
+    // The stream has become a topic since the last response.
+    if (hasBegun && hasCode(failure, "usage") && "partitions" in failure.details) {
+      throw new GravenError("conflict", failure.message, "refused", failure.details);
+    }
 
     const wasSlow = !hasEvents && opened < Infinity && hasCode(failure, "timeout");
     if (wasSlow) silenceMs = Math.min(2 * silenceMs, SILENCE_MAX_MS);
     if (hasItems || performance.now() - opened > HEALTHY_MS) attempts.restart();
     await attempts.onFailure(failure);
   }
+}
+
+function warn({ message, details }: GravenError): void {
+  console.warn(`graven: ${message}: ${JSON.stringify(details)}`);
 }
 
 function overtaken(end: number): GravenError {
@@ -169,11 +193,13 @@ function missed(trimmed: Trimmed): GravenError {
 
 /**
  * Whether the id of an event without data becomes the start of the next response. It overrides
- * `after` only if it has passed missing records and names its stream, as in `OFFSET@STREAM`. With a
- * bare offset, the node would not notice a drop or a restore.
+ * `after` only if it has passed missing records and is more than a bare offset, with which the node
+ * would not notice a drop or a restore. In a topic or a prefix it passes the records of other
+ * streams, whose loss in a restore must not fail the read.
  */
-function mayResumeAt(id: string, { after }: Query): boolean {
-  return !after || (id.includes("@") && parseInt(id) > parseInt(String(after)));
+function mayResumeAt(id: string, query: Query): boolean {
+  const { after } = query;
+  return !after || (id.includes("@") && !isSet(query) && parseInt(id) > parseInt(String(after)));
 }
 
 function onItem(query: Query, item: Item, eventId: string | undefined): Item {
@@ -181,13 +207,12 @@ function onItem(query: Query, item: Item, eventId: string | undefined): Item {
   if (eventId === undefined && String(query.from).startsWith("-")) query.count = -Number(query.from);
   if (typeof query.count === "number") query.count -= 1;
 
-  if (item.log_offset !== undefined && eventId === undefined) {
-    Object.assign(query, { from: item.log_offset + 1, after: undefined });
-  } else if (item.log_offset !== undefined || "watch" in query) {
+  if ("watch" in query) {
     query.lastEventId = eventId;
   } else {
-    // With the record's id, the node notices a stream that was dropped or restored meanwhile.
-    Object.assign(query, { from: undefined, lastEventId: undefined, after: item.id });
+    // With the record's position, the node notices a drop or a restore.
+    const after = item.log_offset === undefined ? item.id : `${item.log_offset}-${item.timestamp}`;
+    Object.assign(query, { from: undefined, lastEventId: undefined, after });
   }
   return item;
 }

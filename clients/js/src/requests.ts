@@ -44,6 +44,11 @@ export interface Request {
   isWanted?: () => boolean;
   /** The request's queue; by default `longPoll` with `waitMs`, and otherwise `call`. */
   kind?: keyof Nodes["queues"];
+  /**
+   * Whether this is a read or a list. A node without a leader holds it for longer than an attempt
+   * lasts, so it ends with `unavailable` even if its last attempt has timed out.
+   */
+  isRead?: boolean;
   /** Throws if a successful response is not a node's answer to this request. */
   check?: (answer: Answer) => void;
 }
@@ -213,13 +218,14 @@ export class Attempts {
 
   /** Pauses before the next attempt. Throws if another attempt cannot help. */
   async onFailure(cause: unknown): Promise<void> {
-    const { signal, writes } = this.request;
+    const { signal, writes, isRead } = this.request;
     signal?.throwIfAborted();
     const error = cause instanceof GravenError ? cause : this.#onTransportError(cause);
     this.mayHaveHappened ||= error.outcome === "unknown";
     const isUnknown = writes && this.mayHaveHappened && !this.#rulesOutAllAttempts(error);
     const Kind = error instanceof SetupError ? SetupError : GravenError;
-    this.#last = new Kind(error.code, error.message, isUnknown ? "unknown" : "refused", error.details);
+    const code = isRead && error.code === "timeout" ? "unavailable" : error.code;
+    this.#last = new Kind(code, error.message, isUnknown ? "unknown" : "refused", error.details);
     if (!error.isTemporary) throw this.#last;
 
     this.#failures += 1;

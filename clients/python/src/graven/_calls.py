@@ -1,11 +1,12 @@
 """The methods of clients and streams. Both clients wrap them."""
 
+from collections.abc import Callable
 from datetime import datetime
 
 from ._client import ClientCore
 from ._cursors import CursorReader
 from ._feeds import Feed
-from ._readers import Reader
+from ._readers import Reader, warn
 from ._records import Data, Headers, Record, Records, encode_records
 from ._requests import Duration, Request, Start, delay_text, duration_text, parse_lines, position, segment
 from ._responses import Response
@@ -84,30 +85,34 @@ def read(
     after: str | None = None,
     cursor: str | None = None,
     strict: bool = False,
-    skip_trimmed: bool = False,
+    skip_trimmed: bool | Callable[[Error], object] = False,
 ) -> Reader[Record]:
     """Iterates over the records from `start` on, or over those after the record whose `position` is `after`.
 
     With `follow` it waits for new records; in one stream or partition, until that is closed. It resumes at another node
-    without a gap or a duplicate, and raises `trimmed` if it would skip records, unless `skip_trimmed` is set. In a
-    topic or a prefix, a number is a `log_offset`.
+    without a gap or a duplicate, and raises `trimmed` if it would skip records. In a topic or a prefix, a number is a
+    `log_offset`.
 
     With `cursor` it resumes at that cursor, and advances it past a record once the next one is asked for. `start` then
     applies to a new cursor.
 
-    If compaction removes an unread tombstone during the read, it raises `conflict`. If the read resumes before one that
-    is already removed, it warns, or with `strict` raises `conflict`.
+    It raises `conflict` if compaction removes an unread tombstone during the read, or has removed one after the offset,
+    position or cursor at which the read resumes. With `strict`, the same holds for a start at a time or at -N.
+
+    With `skip_trimmed`, the read goes on after trimmed records and removed tombstones, and warns of each such gap. If
+    `skip_trimmed` is a function, it is called with the error instead, before the next record is delivered.
     """
     query = {**self._target, "from": position(start), "after": after, "live": "sse" if follow else None}
     if skip_trimmed:
         query["skip_trimmed"] = "true"
     feed = Feed(self._core.nodes, "/v1/log", query, Record, strict=strict)
+    report = skip_trimmed if callable(skip_trimmed) else warn
     if cursor is None:
-        feed.earlier_trims.request_in(query)
-        return Reader(self._core, feed)
+        feed.trims.request_earlier_in(query)
+        return Reader(self._core, feed, report)
     if after is not None:
         raise Error("usage", "`cursor` and `after` exclude each other")
-    return CursorReader(self._core, feed, self._target, cursor)
+    return CursorReader(self._core, feed, report, self._target, cursor)
 
 
 def work(
@@ -162,7 +167,7 @@ async def keys(self: Caller, /, prefix: str = "") -> Listing:
     def parse(response: Response) -> Listing:
         return Listing([Entry._parse(line) for line in parse_lines(response)], _revision(response))
 
-    return await self._core.send(Request("GET", "/v1/keys", {"prefix": prefix}, parse))
+    return await self._core.send(Request("GET", "/v1/keys", {"prefix": prefix}, parse, is_read=True))
 
 
 def watch(self: Caller, /, prefix: str, after: int) -> Reader[Entry]:

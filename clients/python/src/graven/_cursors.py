@@ -3,6 +3,8 @@
 import functools
 import threading
 import time
+from collections.abc import Callable
+from typing import NamedTuple
 
 from ._admission import IN_FLIGHT_MAX
 from ._client import ClientCore
@@ -20,18 +22,27 @@ COMMIT_S = 1.0
 STORING_MAX = IN_FLIGHT_MAX // 2
 
 
+class Progress(NamedTuple):
+    """The offset of a partition's next record, and the id of the record before it, unless that was skipped."""
+
+    offset: int
+    record_id: str | None = None
+
+
 class CursorReader(Reader[Record]):
-    def __init__(self, core: ClientCore, feed: Feed[Record], target: Json, cursor: str) -> None:
-        super().__init__(core, feed)
+    def __init__(
+        self, core: ClientCore, feed: Feed[Record], report: Callable[[Error], object], target: Json, cursor: str
+    ) -> None:
+        super().__init__(core, feed, report)
         self._target = target
         self._path = f"/v1/cursors/{segment(cursor)}"
         self._is_open = False
         self._delivered: Record | None = None
         self._delivered_at = 0.0
-        # Offsets by partition: handled by the caller, sent without an answer so far, and confirmed. A partition that
+        # Progress by partition: handled by the caller, sent without an answer so far, and confirmed. A partition that
         # has no cursor yet is not in `_stored`.
-        self._handled: dict[int, int] = {}
-        self._sent: dict[int, int] = {}
+        self._handled: dict[int, Progress] = {}
+        self._sent: dict[int, Progress] = {}
         self._stored: dict[int, int] = {}
         self._stored_at = 0.0
         self._committing = threading.Lock()
@@ -51,12 +62,10 @@ class CursorReader(Reader[Record]):
             is_slow = time.monotonic() - self._delivered_at > BUSY_MAX_S
             if is_slow and self._cleanup and self._cleanup.is_overdue:
                 await self._cleanup.finish()
-        self._maybe_pass_skipped()
 
         self._delivered = await super().next()
         self._delivered_at = time.monotonic()
         if not self._delivered:
-            self._maybe_pass_skipped()
             await self._commit_shielded(self._core.transport())
         return self._delivered
 
@@ -79,7 +88,7 @@ class CursorReader(Reader[Record]):
         await transport.finish(cleanup for cleanup in list(transport.cleanups) if cleanup.subject == self._path)
 
         query = {**self._target, "from": self._feed.query["from"]}
-        found = await transport.send(Request("POST", self._path, query, self._on_opened))
+        found = await transport.send(Request("POST", self._path, query, self._on_opened, is_read=True))
         offsets = [offset or 0 for offset in found]
         if "topic" in query and query["partition"] is None:
             self._feed.query.update({"from": None, "offsets": ",".join(map(str, offsets))})
@@ -96,19 +105,15 @@ class CursorReader(Reader[Record]):
         return list(response.json()["offsets"])
 
     def _on_handled(self, record: Record) -> None:
-        self._handled[record.partition or 0] = record.offset + 1
+        self._handled[record.partition or 0] = Progress(record.offset + 1, record.id)
         self._schedule_commit(self._core.transport())
 
-    def _maybe_pass_skipped(self) -> None:
-        """Counts skipped records as handled, once all records that arrived before them are."""
-        skipped = self._feed.skipped.copy()
-        if self._items:
-            return
-
-        for partition, offset in skipped.items():
-            if offset > self._handled.get(partition, 0):
-                self._handled[partition] = offset
-                self._schedule_commit(self._core.transport())
+    def _on_skipped(self, skipped: Error) -> None:
+        super()._on_skipped(skipped)
+        if skipped.code == "trimmed":
+            partition: int = skipped.details.get("partition") or self._target["partition"] or 0
+            self._handled[partition] = Progress(skipped.details["to"])
+            self._schedule_commit(self._core.transport())
 
     def _schedule_commit(self, transport: Transport) -> None:
         if self._scheduled_on is not transport:
@@ -141,7 +146,7 @@ class CursorReader(Reader[Record]):
 
     async def _store_all(self, transport: Transport) -> None:
         handled = self._handled.copy()
-        pending = [partition for partition, offset in handled.items() if offset > self._stored.get(partition, 0)]
+        pending = [number for number, progress in handled.items() if progress.offset > self._stored.get(number, 0)]
 
         async def store_pending() -> None:
             while True:
@@ -163,11 +168,11 @@ class CursorReader(Reader[Record]):
         for job in jobs:
             job.promise.result()
 
-    async def _store(self, transport: Transport, partition: int, offset: int) -> None:
+    async def _store(self, transport: Transport, partition: int, progress: Progress) -> None:
         if partition not in self._stored:
             await self._create(transport, partition)
-        while self._stored[partition] < offset:
-            await self._advance(transport, partition, self._sent.setdefault(partition, offset))
+        while self._stored[partition] < progress.offset:
+            await self._advance(transport, partition, self._sent.setdefault(partition, progress))
 
     async def _create(self, transport: Transport, partition: int) -> None:
         """Creates the cursor in a partition that was added to the topic."""
@@ -175,11 +180,21 @@ class CursorReader(Reader[Record]):
         found = await transport.send(Request("POST", self._path, query, lambda response: response.json()["offsets"]))
         self._stored[partition] = found[0]
 
-    async def _advance(self, transport: Transport, partition: int, offset: int) -> None:
+    async def _advance(self, transport: Transport, partition: int, progress: Progress) -> None:
         query = {**self._target, "expect": self._stored[partition]}
         if "topic" in query:
             query["partition"] = partition
 
-        await transport.send(Request("PUT", self._path, query, lambda _: None, str(offset).encode(), writes=True))
-        self._stored[partition] = self._sent.pop(partition)
+        async def put(body: object) -> None:
+            await transport.send(Request("PUT", self._path, query, lambda _: None, str(body).encode(), writes=True))
+
+        try:
+            # With the id, the cursor does not pass other records if a restore has lost the handled ones.
+            await put(progress.record_id or progress.offset)
+        except Error as error:
+            # Nodes up to 0.1.8 take only an offset.
+            if error.code != "usage" or not progress.record_id:
+                raise
+            await put(progress.offset)
+        self._stored[partition] = self._sent.pop(partition).offset
         self._stored_at = time.monotonic()

@@ -9,7 +9,7 @@ from ._requests import Attempts, Kind, Nodes, Request, T, parse_error
 from ._responses import Response
 from ._results import Error, Json
 from ._tombstones import TombstoneCheck
-from ._trims import EarlierTrims
+from ._trims import KnownTrims, is_set
 
 # An idle node sends a comment about every 5 seconds, so a longer silence means that the connection is dead. Older nodes
 # send fewer, which only costs a reconnection.
@@ -29,13 +29,13 @@ class Feed(Generic[T]):
         self._parse = parse
         self.query = query
         self._has_events = query.get("live") is not None or "watch" in query
-        self._request = Request("GET", path, query, lambda _: None, kind=Kind.FOLLOW if self._has_events else Kind.CALL)
+        kind = Kind.FOLLOW if self._has_events else Kind.CALL
+        self._request = Request("GET", path, query, lambda _: None, kind=kind, is_read=True)
         self._skips_trimmed = "skip_trimmed" in query
-        self.earlier_trims = EarlierTrims()
+        self.trims = KnownTrims()
         self.attempts = Attempts(nodes, self._request)
         self.is_complete = False
-        # By partition: the offset after the trimmed records that the read has skipped.
-        self.skipped: dict[int, int] = {}
+        self._has_begun = False
         self._opened: float | None = None
         self._has_items = False
         self._rest = bytearray()
@@ -46,19 +46,22 @@ class Feed(Generic[T]):
         self.silence_s = SILENCE_S
         self.tombstones = TombstoneCheck(query, strict=strict)
 
-    def on_response(self, response: Response) -> None:
+    def on_response(self, response: Response) -> Error | None:
+        """Returns the error that the read skips at the start of this response, if any."""
         source = response.headers.get("graven-source", self._source)
         if self._source not in (None, source):
             raise Error("conflict", "the topic was dropped, or the cluster restored, during the read")
         self._source = source
-        self.tombstones.on_response(response.headers)
+        self._has_begun = True
+        skipped = self.tombstones.on_response(response.headers)
 
         self._opened, self._has_items, self._refusal = time.monotonic(), False, None
         self._rest, self._event = bytearray(), {}
         self.is_complete = response.status == 204
+        return skipped
 
-    def receive(self, chunk: bytes) -> Iterator[T]:
-        """Yields the items that end in `chunk`."""
+    def receive(self, chunk: bytes) -> Iterator[T | Error]:
+        """Yields the items that end in `chunk`, and an error for each gap that the read skips."""
         self._rest += chunk
         if b"\n" not in chunk:
             return
@@ -77,7 +80,7 @@ class Feed(Generic[T]):
                     yield from self._on_line(event[b"data"], event[b"id"].decode())
                 elif b"id" in event and self._may_resume_at(event[b"id"].decode()):
                     self.query["lastEventId"] = event[b"id"].decode()
-                    self.earlier_trims.on_position()
+                    self.trims.on_position()
 
     def on_end(self) -> float:
         """Handles the regular end of a response. Returns the pause before the next one."""
@@ -92,24 +95,30 @@ class Feed(Generic[T]):
         if self._opened is not None and (self._has_items or time.monotonic() - self._opened > HEALTHY_S):
             self.attempts.restart()
         self._opened = None
-        if isinstance(cause, Error) and self.earlier_trims.withdraw_from(self.query, cause):
-            return 0
+
+        if isinstance(cause, Error):
+            if self.tombstones.skips(cause):
+                return 0
+            # The stream has become a topic since the last response.
+            if self._has_begun and cause.code == "usage" and "partitions" in cause.details:
+                cause = Error("conflict", cause.message, details=cause.details)
         return self.attempts.on_failure(cause)
 
     def _may_resume_at(self, position: str) -> bool:
         """Whether the id of an event without data becomes the start of the next response.
 
-        It overrides `after` only if it has passed missing records and names its stream, as in `OFFSET@STREAM`. With a
-        bare offset, the node would not notice a drop or a restore.
+        It overrides `after` only if it has passed missing records and is more than a bare offset, with which the node
+        would not notice a drop or a restore. In a topic or a prefix it passes the records of other streams, whose loss
+        in a restore must not fail the read.
         """
         after = self.query.get("after")
         if after is None:
             return True
 
         offset, _, stream = position.partition("@")
-        return bool(stream) and int(offset) > int(str(after).partition("-")[0])
+        return bool(stream) and not is_set(self.query) and int(offset) > int(str(after).partition("-")[0])
 
-    def _on_line(self, text: bytes, event_id: str | None) -> Iterator[T]:
+    def _on_line(self, text: bytes, event_id: str | None) -> Iterator[T | Error]:
         line = json.loads(text.decode())
         if "trimmed" not in line:
             yield self._on_item(line, event_id)
@@ -117,28 +126,29 @@ class Feed(Generic[T]):
 
         trimmed = line["trimmed"]
         # Nodes up to 0.1.8 report the gaps that streams leave in the log.
-        if trimmed.get("gap") or self.earlier_trims.absorbs(trimmed):
+        if trimmed.get("gap") or not self.trims.is_news(trimmed):
             return
+
+        missed = Error("trimmed", "records were trimmed before they were read", details=trimmed)
         if not self._skips_trimmed:
-            raise Error("trimmed", "records were trimmed before they were read", details=trimmed)
-        self.skipped[trimmed.get("partition", self.query.get("partition") or 0)] = trimmed["to"]
+            raise missed
+        yield missed
 
     def _on_item(self, line: Json, event_id: str | None) -> T:
         query = self.query
         self._has_items = True
         self.tombstones.on_record()
-        self.earlier_trims.on_record(line)
+        self.trims.on_record(line)
         # A resumed read of the last records does not go on to newer ones.
         if not self._has_events and str(query["from"]).startswith("-"):
             query["count"] = -int(query["from"])
         if "count" in query:
             query["count"] -= 1
 
-        if "log_offset" in line and event_id is None:
-            query.update({"from": line["log_offset"] + 1, "after": None})
-        elif "log_offset" in line or "watch" in query:
+        if "watch" in query:
             query["lastEventId"] = event_id
         else:
-            # With the record's id, the node notices a stream that was dropped or restored meanwhile.
-            query.update({"from": None, "lastEventId": None, "after": line["id"]})
+            # With the record's position, the node notices a drop or a restore.
+            after = f"{line['log_offset']}-{line['timestamp']}" if "log_offset" in line else line["id"]
+            query.update({"from": None, "lastEventId": None, "after": after})
         return self._parse(line)

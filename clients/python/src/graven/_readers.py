@@ -1,9 +1,12 @@
 """Iteration over records or changes of keys. An interrupted wait loses neither an item nor the connection."""
 
+import contextlib
 import threading
 import time
+import warnings
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable
 from typing import Generic
 
 from ._client import ClientCore
@@ -52,11 +55,19 @@ class Source(ABC, Generic[T]):
             raise Error("usage", "this iteration began before a fork; begin a new one")
 
 
+def warn(skipped: Error) -> None:
+    # Even if warnings are errors, a read with `skip_trimmed` goes on.
+    with contextlib.suppress(UserWarning):
+        warnings.warn(f"graven: {skipped.message}: {skipped.details}", stacklevel=1)
+
+
 class Reader(Source[T]):
-    def __init__(self, core: ClientCore, feed: Feed[T]) -> None:
+    def __init__(self, core: ClientCore, feed: Feed[T], report: Callable[[Error], object] = warn) -> None:
         self._core = core
         self._feed = feed
-        self._items: deque[T] = deque()
+        self._report = report
+        # An error stands for a gap that the read skips.
+        self._items: deque[T | Error] = deque()
         # The connection with the open response, while no job reads it.
         self._body: Connection | None = None
         self._job: Job[None] | None = None
@@ -76,9 +87,15 @@ class Reader(Source[T]):
             error = self._error
             is_complete = self._feed.is_complete
             try:
-                return self._items.popleft()
+                item = self._items.popleft()
             except IndexError:
                 pass
+            else:
+                if not isinstance(item, Error):
+                    return item
+                self._on_skipped(item)
+                continue
+
             if error:
                 raise error
             if is_complete:
@@ -102,6 +119,9 @@ class Reader(Source[T]):
 
             # Only the event loop that has opened a connection may close it.
             runtime.spawn(discard)
+
+    def _on_skipped(self, skipped: Error) -> None:
+        self._report(skipped)
 
     async def _wait(self) -> None:
         self._check_process()
@@ -165,7 +185,11 @@ class Reader(Source[T]):
                     raise error_of(response)
                 # The body may last for any time.
                 ticket.release()
-                feed.on_response(response)
+                if skipped := feed.on_response(response):
+                    self._items.append(skipped)
+                    if not self._is_closed:
+                        self._body = body
+                        return None
 
             assert body
             while (chunk := await body.next_chunk(feed.silence_s)) is not None:

@@ -69,6 +69,9 @@ class Request(Generic[T]):
     is_wanted: Callable[[], bool] = lambda: True
     # A request with `wait_s` is always a long poll.
     kind: Kind = Kind.CALL
+    # Whether this is a read or a list. A node without a leader holds it for longer than an attempt lasts, so it ends
+    # with `unavailable` even if its last attempt has timed out.
+    is_read: bool = False
 
 
 @dataclass(frozen=True)
@@ -179,7 +182,8 @@ class Attempts:
             error = cause if isinstance(cause, Error) else self._on_transport_error(cause)
         self.may_have_happened |= error.outcome == "unknown"
         is_unknown = self._request.writes and self.may_have_happened and not self._rules_out_all_attempts(error)
-        self._last = type(error)(error.code, error.message, "unknown" if is_unknown else "refused", error.details)
+        code = "unavailable" if self._request.is_read and error.code == "timeout" else error.code
+        self._last = type(error)(code, error.message, "unknown" if is_unknown else "refused", error.details)
         if not error.is_temporary:
             raise self._last from None
 
