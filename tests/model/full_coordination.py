@@ -60,7 +60,7 @@ def fill_stream_cursors(world: World) -> None:
         lambda: world.http(ADMIN, "POST /v1/cursors/late?topic=wide"),
         lambda: world.http(ADMIN, "POST /v1/work/late?stream=jobs"),
         lambda: world.http(ADMIN, "POST /v1/transactions", "\n".join(map(json.dumps, lines)).encode()),
-        lambda: world.cli(ADMIN, "cursor", "advance", "late", 0, "--stream=jobs"),
+        lambda: world.cli(ADMIN, "cursor", "set", "late", 0, "--stream=jobs"),
         *through_clients(world, "read with a cursor", lambda client: list(client.stream("jobs").read(cursor="late"))),
         *through_clients(world, "work", lambda client: list(client.stream("jobs").work("late", wait=timedelta(0)))),
     ]

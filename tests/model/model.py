@@ -263,7 +263,7 @@ class Model:
         return self.dropped - {record.serial for records in readable for record in records}
 
     def add_partition(self, topic: Topic) -> None:
-        """Adds a partition, in which `until-read` protects the consumers of all older ones."""
+        """Adds a partition, which gets the cursors that all older ones have, or waits for their group."""
         older = list(topic.partitions)
         [added] = topic.grow(len(older) + 1)
         for name, group in self.groups.items():
@@ -272,7 +272,7 @@ class Model:
                 continue
             if group.member and group.member.topic == topic.name and all(it.is_committed for it in cursors):
                 added.awaited.add(name)
-            elif topic.retention.keep == "until-read" and name not in topic.groups:
+            elif name not in topic.groups:
                 added.cursors[name] = Cursor(0)
 
     def is_reserved(self, name: str) -> bool:

@@ -42,7 +42,8 @@ def advance_cursor(world: World) -> None:
     offset = pick_offset(world, stream)
 
     def send() -> Reply:
-        if port is Port.CLI:
+        # With a plain offset, the command creates no cursor.
+        if port is Port.CLI and name in stream.cursors:
             return world.cli(caller, "cursor", "advance", name, offset, *stream.selection.options)
         return world.http(caller, f"PUT /v1/cursors/{name}?{stream.selection.query}", b"%d" % offset)
 

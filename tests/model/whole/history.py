@@ -2,13 +2,14 @@
 
 import enum
 import json
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
 from checks import describe
 from cluster import NODES
-from limits import accept
+from limits import Send, accept
 from model import ADMIN
 from rules import Rule, patiently
 from world import Expect, World
@@ -23,6 +24,8 @@ REPLACED_KEY = "replaced"
 BALLAST_APPENDS = 14
 BALLAST_RECORDS = 10
 BALLAST_BYTES = 100_000
+# A trim waits this long for the time of its last record, and then goes ahead without it.
+TRIM_TIME_S = 1
 
 
 class Removal(enum.Enum):
@@ -75,6 +78,8 @@ class History:
         self.drops: list[int] = []
         self.splits: list[int] = []
         self.rollbacks: list[int] = []
+        # The records of trims that were so slow that they may have stored no time.
+        self.untimed: list[Record] = []
 
     def now(self) -> int:
         return next(self.world.serials)
@@ -151,6 +156,13 @@ class History:
         moment = self.now()
         for record in records:
             record.removals.setdefault(cause, moment)
+
+    def trim(self, cause: Removal, records: list[Record], send: Send) -> None:
+        began = time.monotonic()
+        accept(self.world, send)
+        if time.monotonic() - began >= TRIM_TIME_S:
+            self.untimed += records
+        self.remove(cause, records)
 
     def observe_compaction(self) -> None:
         """Waits until all nodes have the same records with keys, and notes which ones compaction has removed."""

@@ -132,8 +132,8 @@ class Oracle:
             has_resumed = read.resumes and value not in self.asked_for()
             return not has_resumed and value not in got
 
-        # Only a stream's trim leaves its time with the stream.
-        has_time = cause is Removal.STREAM_TRIM or read.source is Source.LOG
+        # The time of the log's trim concerns only the readers of the log, and a drop leaves no time.
+        has_time = (cause is Removal.STREAM_TRIM or read.source is Source.LOG) and record not in self.history.untimed
         return read.start is Start.TIME and not has_time and record.is_removed(cause, before=read.began)
 
     def true_errors(self, missed: list[Record]) -> set[str]:

@@ -8,7 +8,6 @@ from functools import partial
 
 from checks import describe
 from cluster import NODES
-from limits import accept
 from model import ADMIN
 from ports import wire
 from rules import Rule, patiently
@@ -71,18 +70,17 @@ class Scene:
 
         # Partition 0 of several has no name as a stream.
         if number or history.partitions == 1:
-            history.command("stream", "trim", history.partition(number), f"--before={before}")
+            send = partial(self.world.cli, ADMIN, "stream", "trim", history.partition(number), f"--before={before}")
         else:
             topics = wire.one(history.topic, number, offset=before)
-            accept(self.world, partial(self.world.kafka, ADMIN, "DeleteRecords", topics=topics))
-        history.remove(Removal.STREAM_TRIM, (record for record in records if record.offset < before))
+            send = partial(self.world.kafka, ADMIN, "DeleteRecords", topics=topics)
+        history.trim(Removal.STREAM_TRIM, [record for record in records if record.offset < before], send)
 
     def trim_log(self) -> None:
         history = self.history
         before = self.random.choice(history.present()[-12:]).log_offset
-        history.command("trim", "--force", f"--before={before}")
-        gone = [record for record in history.records if record.log_offset < before]
-        history.remove(Removal.LOG_TRIM, (record for record in gone if not record.is_removed(Removal.ROLLBACK)))
+        gone = [it for it in history.records if it.log_offset < before and not it.is_removed(Removal.ROLLBACK)]
+        history.trim(Removal.LOG_TRIM, gone, partial(self.world.cli, ADMIN, "trim", "--force", f"--before={before}"))
 
     def add_partition(self) -> None:
         history = self.history
