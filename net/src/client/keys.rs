@@ -171,11 +171,12 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `forbidden`. This call and [`KeyWatch::next`] return `unavailable` when no node with a leader
-    /// is reached within the timeout, and `conflict` for a revision that the cluster does not have.
-    /// [`KeyWatch::next`] returns `trimmed` when the nodes no longer have the changes after
-    /// `revision`, as after a restore. Its detail `revision` is the oldest revision that can be
-    /// watched. After `conflict` or `trimmed`, list the keys again, and watch from the list's revision.
+    /// `forbidden`. This call and [`KeyWatch::next`] return `unavailable` when no node with a
+    /// leader is reached within the timeout, and `conflict` for a revision that the cluster does
+    /// not have. [`KeyWatch::next`] returns `trimmed` when the nodes no longer have the changes
+    /// after `revision`, as after a restore. Its detail `revision` is the oldest revision that can
+    /// be watched. After `conflict` or `trimmed`, list the keys again, and watch from the list's
+    /// revision.
     pub async fn watch(&self, prefix: &str, revision: u64) -> Result<KeyWatch, RequestError> {
         let mut position = Position { prefix: prefix.to_owned(), after: revision };
         let inner = self.inner.clone();
@@ -418,8 +419,8 @@ impl Position {
         }
     }
 
-    /// Passes the changes of `stream` to the user. Returns the stream's failure; `None` if the watch
-    /// was dropped.
+    /// Passes the changes of `stream` to the user. Returns the stream's failure; `None` if the
+    /// watch was dropped.
     async fn forward(
         &mut self,
         pool: &ConnectionPool,

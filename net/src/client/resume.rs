@@ -1,13 +1,13 @@
 //! The retry loop of all resumable reads: the choice of a node, the pauses, and when to give up.
 //!
 //! A read calls [`Resume::connect`] for a stream at its position, and reports what that stream then
-//! does with [`Resume::on_progress`] and [`Resume::on_failure`]. A node's acceptance of a request is
-//! no progress, so a read also gives up on nodes that accept it and then fail.
+//! does with [`Resume::on_progress`] and [`Resume::on_failure`]. A node's acceptance of a request
+//! is no progress, so a read also gives up on nodes that accept it and then fail.
 //!
 //! | failure | the read |
 //! |---|---|
 //! | `unavailable`, `timeout` | tries each node in turn, or its pinned node again |
-//! | `unauthenticated` | tries the other nodes, which may accept the certificate; a pinned one ends |
+//! | `unauthenticated` | tries other nodes, which may accept the certificate; ends if pinned |
 //! | `damaged` | tries that node last, and ends if it is pinned or reports the damage again |
 //! | any other | ends |
 
@@ -42,8 +42,9 @@ pub(crate) struct Resume {
     wanted: &'static str,
     /// The only node to read from; `None` allows any node.
     pub(crate) pinned: Option<String>,
-    /// When the read gives up: the client's timeout after the first attempt since the last progress.
-    /// So the time in which the user does not read, or a node dies silently, does not count.
+    /// When the read gives up: the client's timeout after the first attempt since the last
+    /// progress. So the time in which the user does not read, or a node dies silently, does not
+    /// count.
     pub(crate) deadline: Option<Instant>,
     /// The node of the latest attempt.
     node: Option<String>,

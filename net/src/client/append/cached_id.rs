@@ -1,8 +1,9 @@
 //! The id of a stream, as a handle caches it for its appends.
 //!
-//! A handle keeps the id of a dropped stream, so that its appends fail instead of creating the stream
-//! again. But a return to a cold copy loses the streams that were created after the copy, and nobody
-//! has dropped those. So a handle gives up a missing id if it last saw that id in an earlier history.
+//! A handle keeps the id of a dropped stream, so that its appends fail instead of creating the
+//! stream again. But a return to a cold copy loses the streams that were created after the copy,
+//! and nobody has dropped those. So a handle gives up a missing id if it last saw that id in an
+//! earlier history.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,8 +27,8 @@ impl CachedId {
         Some(self.id.load(Ordering::Acquire)).filter(|id| *id > 0)
     }
 
-    /// Notes that the cluster has the stream `id`, which is cached unless another id is. Returns the
-    /// cached id.
+    /// Notes that the cluster has the stream `id`, which is cached unless another id is. Returns
+    /// the cached id.
     pub(crate) fn on_seen(&self, id: u64) -> u64 {
         let cached = self.id.compare_exchange(0, id, Ordering::AcqRel, Ordering::Acquire).err().unwrap_or(id);
         if cached == id {

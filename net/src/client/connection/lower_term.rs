@@ -1,8 +1,8 @@
 //! Forgets a term that the cluster no longer has.
 //!
 //! The client follows the leader of the highest term that it has seen, so that a deposed leader
-//! cannot mislead it. After a return to a cold copy, the nodes are in an earlier term, or in the same
-//! term with another leader. The client would then ignore their leader for ever.
+//! cannot mislead it. After a return to a cold copy, the nodes are in an earlier term, or in the
+//! same term with another leader. The client would then ignore their leader for ever.
 //!
 //! A linearizable read tells the two cases apart. A majority has voted in the term that the client
 //! knows, so a leader of an earlier term can be confirmed by a majority only if the nodes have lost

@@ -19,8 +19,8 @@ use crate::client::{Client, Inner, NamedStream, RequestError, Start};
 /// # Errors
 /// All methods fail with `not_found` if there is no such stream, `usage` for an invalid name,
 /// `forbidden`, and `unavailable` or `timeout` without a leader or below feature level 7. The name
-/// of a topic with several partitions is `usage` too: use [`Client::topic_cursor`], or the cursor of
-/// one [partition](Client::partition).
+/// of a topic with several partitions is `usage` too: use [`Client::topic_cursor`], or the cursor
+/// of one [partition](Client::partition).
 #[derive(Debug, Clone)]
 pub struct StreamCursor {
     pub(crate) inner: Arc<Inner>,

@@ -346,8 +346,8 @@ impl Work {
                     }
                     continue;
                 }
-                // Retrying is useless if the cursor was set up with a different `--ordered` setting,
-                // or the stream has become a topic.
+                // Retrying is useless if the cursor was set up with a different `--ordered`
+                // setting, or the stream has become a topic.
                 Err(error)
                     if ["ordered", "partitions"].iter().any(|key| error.failure().details.contains_key(*key)) =>
                 {
