@@ -12,9 +12,9 @@ import subprocess
 import sys
 import threading
 import time
-import warnings
 import traceback
 import urllib.request
+import warnings
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import FrameType

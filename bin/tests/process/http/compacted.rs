@@ -57,7 +57,7 @@ fn http_creates_and_lists_a_compacted_topic_that_refuses_workers() {
         let refused = connect(&dev.client).await.stream("users").work("d").await.err();
         assert_eq!(refused.map(|error| error.code()), Some(ErrorCode::Usage));
     });
-    assert_eq!(get("/v1/cursors?stream=users").body, "");
+    assert_eq!(get("/v1/cursors?topic=users").body, "");
 }
 
 #[test]
