@@ -16,7 +16,7 @@ from typing import Any
 from run import ROOT, check_out, releases
 
 # The tests that never run, each with its reason. A name is that of a check in the release's run.py, without the
-# client's prefix, or that of a function that a script calls on a line of its own.
+# client's prefix, or that of a function that a script calls on a line of its own or marks with `@check`.
 LEFT_OUT = {
     "an_interrupt_within_the_parser_ends_the_call": "it patches the private module graven._responses",
     "a_topic_that_is_named_as_a_stream_gives_a_warning": "a topic that is named as a stream is now refused",
@@ -47,7 +47,8 @@ def remove_calls(tests: Path) -> None:
         if not any(f'"{name}"' in text or f"def {name}(" in text for text in scripts.values()):
             sys.exit(f"LEFT_OUT names {name}, which the last release does not have")
 
-    calls = re.compile(rf"(?m)^ +({'|'.join(LEFT_OUT)})\(\)\n")
+    names = "|".join(LEFT_OUT)
+    calls = re.compile(rf"(?m)^ +({names})\(\)\n|^@check\n(?=def ({names})\()")
     for file, text in scripts.items():
         file.write_text(calls.sub("", text))
 
