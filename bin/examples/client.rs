@@ -46,12 +46,10 @@ pub(crate) async fn report(client: &Client) -> Result<(), Box<dyn std::error::Er
     let mut items = client.subscribe_with(options).await?;
     let mut bytes = 0;
     while let Some(item) = items.next().await {
-        match item? {
+        // A loss is an error, and the other items are heartbeats.
+        if let Item::Records(batch) = item? {
             // A record has `offset`, `timestamp`, `meta` and `payload`.
-            Item::Records(batch) => bytes += batch.iter().map(|record| record.payload.len()).sum::<usize>(),
-            Item::Trimmed { from, to } => println!("offsets {from} to {to} were trimmed"),
-            Item::StreamTrimmed { stream, to } => println!("{stream} was trimmed below its offset {to}"),
-            _ => {} // Heartbeats.
+            bytes += batch.iter().map(|record| record.payload.len()).sum::<usize>();
         }
     }
 

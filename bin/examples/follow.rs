@@ -23,8 +23,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                     println!("{} {}", record.offset, String::from_utf8_lossy(&record.payload));
                 }
             }
-            Item::Trimmed { from, to } => eprintln!("offsets {from} to {to} were trimmed"),
-            Item::StreamTrimmed { stream, to } => eprintln!("{stream} was trimmed below its offset {to}"),
             Item::CaughtUp { next_offset } => eprintln!("caught up at {next_offset}; waiting for more"),
             _ => {}
         }

@@ -147,7 +147,7 @@ macro_rules! from_client_error {
     )*};
 }
 
-from_client_error!(ConnectError, AppendError, SubscribeError, StreamError, RequestError);
+from_client_error!(ConnectError, ConsumeError, AppendError, SubscribeError, StreamError, RequestError);
 
 /// Converts a failed write to stdout. A broken pipe ends the command silently and successfully.
 pub(crate) fn stdout_failed(error: &io::Error) -> Failure {

@@ -54,9 +54,9 @@ impl Out {
         })
     }
 
-    /// Starts tracking which records the reader of stdout has consumed, beginning at `offset`.
-    pub(crate) fn track(&mut self, offset: u64) -> Arc<Delivered> {
-        Arc::clone(self.delivered.insert(Arc::new(Delivered::new(&self.file, offset))))
+    /// Starts tracking which records the reader of stdout has consumed.
+    pub(crate) fn track(&mut self) -> Arc<Delivered> {
+        Arc::clone(self.delivered.insert(Arc::new(Delivered::new(&self.file))))
     }
 
     /// Notes that the output so far contains all records before `offset`.

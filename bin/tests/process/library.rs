@@ -14,9 +14,6 @@ mod counter;
 const PAGE: &str = include_str!("../../../docs/use/library.md");
 const EMBEDDING: &str = include_str!("../../../docs/use/embedding.md");
 const README: &str = include_str!("../../../README.md");
-const CONSUMERS: &str = include_str!("../../../docs/use/consumers.md");
-const TUTORIAL: &str = include_str!("../../../docs/start/rust.md");
-const FOLLOW: &str = include_str!("../../examples/follow.rs");
 const LIBRARY: &str = include_str!("../../src/lib.rs");
 const CLIENT: &str = include_str!("../../examples/client.rs");
 const COUNTER: &str = include_str!("../../examples/counter.rs");
@@ -41,16 +38,6 @@ fn the_calls_of_the_readme_are_those_of_a_program_that_compiles() {
     for line in blocks(README, "rust")[0].lines() {
         let code = line.replace("graven::", "");
         assert!(LIBRARY.contains(&code), "{code}");
-    }
-}
-
-/// A program that ignores the item of a loss goes on with a wrong state. Readers copy examples from
-/// the log to topics and back, so each example must handle both items.
-#[test]
-fn every_example_of_a_subscription_handles_both_kinds_of_loss() {
-    let pages = [README, PAGE, CONSUMERS, TUTORIAL].into_iter().flat_map(|page| blocks(page, "rust"));
-    for program in pages.chain([LIBRARY, FOLLOW]).filter(|program| program.contains("Item::Records")) {
-        assert!(program.contains("Item::Trimmed") && program.contains("Item::StreamTrimmed"), "{program}");
     }
 }
 

@@ -49,9 +49,7 @@ impl Reader {
         assert!(records.len() < RECORDS - from, "{options} was not overtaken");
 
         let is_json = options.contains("json");
-        let goes_on = options.contains("--skip-trimmed")
-            || options.contains("--topic")
-            || (is_json && !options.contains("--stream"));
+        let goes_on = options.contains("--skip-trimmed");
         assert_eq!(code, Some(if goes_on { 0 } else { 4 }), "{options}: {stderr}");
 
         let report = if goes_on && is_json { notices.concat() } else { stderr };
@@ -67,8 +65,8 @@ fn every_overtaken_read_reports_its_loss() {
     dev.run_with(&["append", "--stream", "s"], input.as_bytes()).expect(0);
 
     let mut readers = Vec::new();
-    for source in ["", "--stream s", "--topic s"] {
-        for output in ["", "--format json", "--skip-trimmed"] {
+    for source in ["", "--stream s", "--topic s", "--prefix s"] {
+        for output in ["", "--format json", "--format json --skip-trimmed"] {
             readers.push(Reader::start(&dev, &format!("{source} {output}"), &mut random));
         }
     }

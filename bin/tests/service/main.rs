@@ -19,6 +19,7 @@ mod loads;
 mod order;
 mod partition_zero;
 mod sessions;
+mod subscriptions;
 mod workers;
 
 /// How long the random tests go on with new seeds. With 0, each runs one short round.

@@ -189,7 +189,7 @@ impl BackupStream {
                     self.prev = Some(frame.header().chain);
                     return Ok(frame);
                 }
-                Ok(Err(end)) => failure_of(end),
+                Ok(Err(end)) => end.into_failure(),
                 Err(cause) => lost(cause.to_string()),
             };
             drop(reader);
@@ -229,7 +229,7 @@ impl Open for BackupRequest {
     type Stream = Accepted;
 
     fn open<'a>(&'a mut self, pool: &'a ConnectionPool, link: Arc<Link>) -> BoxFuture<'a, Result<Accepted, Failure>> {
-        Box::pin(async move { begin(pool.link_for_transfer(link).await, *self).await.map_err(failure_of) })
+        Box::pin(async move { begin(pool.link_for_transfer(link).await, *self).await.map_err(End::into_failure) })
     }
 }
 
@@ -250,14 +250,6 @@ async fn begin(link: Arc<Link>, request: BackupRequest) -> Result<Accepted, End>
     // The cast is lossless: `checkpoint_bytes` was checked to be at most `CHECKPOINT_BYTES_MAX`.
     let checkpoint = reader.bytes(head.checkpoint_bytes as usize).await?;
     Ok(Accepted { reader, head, checkpoint })
-}
-
-fn failure_of(end: End) -> Failure {
-    match end {
-        End::Done => lost("the stream ended early"),
-        End::Lost(sentence) => lost(sentence),
-        End::Damaged(failure) | End::Failed(failure) | End::NeedsSnapshot(failure) => failure,
-    }
 }
 
 async fn reply(reader: &mut Reader) -> Result<BackupHead, End> {

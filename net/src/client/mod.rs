@@ -61,9 +61,9 @@ pub use self::config::{ClientConfig, ConfigError};
 use self::connection::link::TransportChoice;
 use self::connection::pool::ConnectionPool;
 pub use self::consumer::{Consumer, ConsumerBuilder, ConsumerState, Delivery, Position};
-pub use self::cursors::Cursor;
 #[doc(hidden)]
-pub use self::cursors::store::CursorStore;
+pub use self::consumer::{CursorMarks, ItemCursor};
+pub use self::cursors::Cursor;
 pub use self::cursors::stream::StreamCursor;
 pub use self::cursors::topic::TopicCursor;
 pub use self::error::{AppendError, ConnectError, ConsumeError, RequestError, StreamError, SubscribeError};
@@ -78,6 +78,7 @@ pub use self::status::DialRefusal;
 pub use self::streams::NamedStream;
 pub use self::subscription::entry_records::{BorrowedRecord, Record, Records, RecordsIter};
 pub use self::subscription::options::SubscribeOptions;
+use self::subscription::source::Source;
 pub use self::subscription::{Item, Subscription};
 use self::transactions::TRANSACTIONS_MAX;
 pub use self::transactions::Transaction;
@@ -249,7 +250,7 @@ impl Client {
     /// record; `usage` for an unknown node; `unavailable` when no node, or not the selected one, is
     /// reached within the timeout; `forbidden`.
     pub async fn subscribe_with(&self, options: SubscribeOptions) -> Result<Subscription, SubscribeError> {
-        Ok(subscription::open(self.inner.clone(), options).await?)
+        Ok(self.open_subscription(Source::Log, options, None).await?)
     }
 
     /// The offset of the oldest record and the offset after the newest committed one, from `node`

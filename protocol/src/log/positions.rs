@@ -18,6 +18,17 @@ pub enum ReadSource {
     Set(StreamSet),
 }
 
+impl ReadSource {
+    /// This source without the offsets at which a reader begins in the partitions of a topic.
+    #[must_use]
+    pub fn whole(mut self) -> ReadSource {
+        if let ReadSource::Set(StreamSet::Topic { offsets, .. }) = &mut self {
+            offsets.clear();
+        }
+        self
+    }
+}
+
 /// Checks that a reader may resume: the last record that it read must belong to `source`. That
 /// record may have been trimmed or compacted since. Fails with `conflict` if the record is from a
 /// dropped stream or topic of the same name, or was lost in a restore.
@@ -48,6 +59,53 @@ impl Operation for HistoryAge {
     const ROLE: Role = Role::Read;
     const SEMANTICS: Semantics = Semantics::Read;
     type Reply = Option<u64>;
+}
+
+/// Asks a node for what a reader must know of its source besides the records. Needs no leader,
+/// unless the reader is ahead of that node. Fails with `conflict` if a restore has lost records
+/// before the offsets that `source` gives for the partitions of a topic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeSource {
+    /// The log or the streams that the reader reads.
+    pub source: ReadSource,
+    /// Set if the reader resumes.
+    pub since: Option<ReaderPosition>,
+}
+
+impl Operation for DescribeSource {
+    const NAME: &'static str = "positions.describe";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = SourceState;
+}
+
+/// How far a reader has got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReaderPosition {
+    /// The [history](SourceState::history) that the reader has read.
+    pub history: u64,
+    /// The reader's next offset.
+    pub next: u64,
+}
+
+/// The reply to [`DescribeSource`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceState {
+    /// The id of the log's history, which changes with each restore, recovery and cold copy.
+    pub history: u64,
+    /// If the reader has read another history: the first offset of the source that the two may not
+    /// share.
+    pub diverges_at: Option<u64>,
+    /// The number of partitions, if the source is a stream that the node knows; otherwise 0.
+    pub partitions: u32,
+}
+
+/// The error for a reader whose position or end lies in records that a restore has lost.
+#[must_use]
+pub fn lost_history() -> Failure {
+    let message = "the cluster was restored during the read, and has lost records that the read depends on; read again \
+        from an earlier position";
+    Failure::refused(ErrorCode::Conflict, message)
 }
 
 /// A record's id, written `OFFSET-TIMESTAMP`. The timestamp is included because offsets are reused

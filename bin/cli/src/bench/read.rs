@@ -18,7 +18,6 @@ use super::pace::pace;
 use super::{WARM_UP, join_all, number, parse_record_size};
 use crate::context::Signals;
 use crate::error::{CliResult, Failure};
-use crate::records::read::subscribe;
 use crate::{Global, context, out};
 
 /// Measure subscribers that read the log, or follow it while it grows
@@ -84,8 +83,8 @@ impl Read {
         }
         let readers = readers.iter().cycle().take(self.subscribers as usize).cloned();
         match self.rate {
-            Some(rate) => follow(self, rate, &writer, readers, config.timeout).await,
-            None => read(self, &writer, readers, config.timeout).await,
+            Some(rate) => follow(self, rate, &writer, readers).await,
+            None => read(self, &writer, readers).await,
         }
     }
 
@@ -122,12 +121,7 @@ struct Received {
 }
 
 /// Appends the records, and measures how fast all subscribers read them.
-async fn read(
-    bench: &Read,
-    writer: &Client,
-    readers: impl Iterator<Item = Client>,
-    patience: Duration,
-) -> CliResult<Value> {
+async fn read(bench: &Read, writer: &Client, readers: impl Iterator<Item = Client>) -> CliResult<Value> {
     let bounds = writer.bounds(Consistency::Linearizable, None).await?;
     let (from, until) = match bench.records {
         0 => (bounds.first_offset, bounds.next_offset),
@@ -142,7 +136,7 @@ async fn read(
         let mut options = SubscribeOptions::new(Start::Offset(from));
         options.until = Some(until);
         subscribers.spawn(async move {
-            let mut subscription = subscribe(&client, options, patience).await?;
+            let mut subscription = client.subscribe_with(options).await?;
             let mut received = Received::default();
             while let Ok(Some(item)) = tokio::time::timeout_at(end.into(), subscription.next()).await {
                 if let Item::Records(records) = item? {
@@ -197,17 +191,11 @@ async fn fill(bench: &Read, writer: &Client, records: u64) -> CliResult<u64> {
 }
 
 /// Appends records at the given rate, and measures their latency until they reach the subscribers.
-async fn follow(
-    bench: &Read,
-    rate: u64,
-    writer: &Client,
-    readers: impl Iterator<Item = Client>,
-    patience: Duration,
-) -> CliResult<Value> {
+async fn follow(bench: &Read, rate: u64, writer: &Client, readers: impl Iterator<Item = Client>) -> CliResult<Value> {
     let run: u64 = rand::random();
     let mut subscriptions = Vec::new();
     for client in readers {
-        subscriptions.push(subscribe(&client, SubscribeOptions::new(Start::End), patience).await?);
+        subscriptions.push(client.subscribe(Start::End).await?);
     }
     let mut appenders = Vec::new();
     for _ in 0..APPENDERS {

@@ -331,6 +331,7 @@ async fn a_refused_line_keeps_the_deliveries_uncommitted_and_a_cancelled_commit_
 
     assert_eq!(next(&mut consumer).await, "a");
     assert_eq!(consumer.commit_with(invoice("missing", "a")).await.unwrap_err().code(), ErrorCode::NotFound);
+    assert_eq!(consumer.next().await.unwrap_err().code(), ErrorCode::Usage);
     assert_eq!(stored(&client).await, Some(0));
     assert!(poll!(pin!(consumer.commit_with(invoice("invoices", "a")))).is_pending());
     assert_eq!(next(&mut consumer).await, "b");
@@ -341,6 +342,42 @@ async fn a_refused_line_keeps_the_deliveries_uncommitted_and_a_cancelled_commit_
     assert_eq!(consumer.next().await.unwrap_err().code(), ErrorCode::NotFound);
     assert_eq!(consumer.commit().await.unwrap_err().code(), ErrorCode::NotFound);
     assert_eq!(close_and_read(&client, "invoices").await, ["a"]);
+}
+
+#[tokio::test]
+async fn the_cursor_follows_a_handler_that_blocks_the_runtime() {
+    let (dev, client) = with_orders().await;
+    let records = 120;
+    client.stream("orders").append(vec!["order"; records]).await.unwrap();
+
+    // The handler blocks in the command, and no call of `next` has to wait for a record.
+    let mut consumer = billing(&client).await.unwrap();
+    for _ in 0..records {
+        next(&mut consumer).await;
+        std::thread::sleep(Duration::from_millis(50));
+        if dev.run(&["cursor", "get", "billing", "--stream", "orders"]).expect(0).text().trim() != "0" {
+            return;
+        }
+    }
+    panic!("the cursor has not moved");
+}
+
+#[tokio::test]
+async fn an_exclusive_consumer_shows_an_outage_that_outlasts_its_lock() {
+    let (mut dev, client) = with_orders().await;
+    let ttl = Duration::from_secs(2);
+    let mut consumer = billing(&client).manual().exclusive("billing", ttl).await.unwrap();
+    assert_eq!(consumer.next_batch(3).await.unwrap().len(), 3);
+
+    dev.kill("n1");
+    let mut state = consumer.state();
+    let has_lost_lock = |state: &ConsumerState| matches!(state, ConsumerState::Reconnecting(cause) if cause.code() == ErrorCode::SessionExpired);
+    timeout(PATIENCE, state.wait_for(has_lost_lock)).await.unwrap().unwrap();
+
+    dev.start_node("n1");
+    connect(&dev.client).await.stream("orders").append(["d"]).await.unwrap();
+    assert_eq!(next(&mut consumer).await, "d");
+    timeout(PATIENCE, state.wait_for(|state| !matches!(state, ConsumerState::Reconnecting(_)))).await.unwrap().unwrap();
 }
 
 #[tokio::test]

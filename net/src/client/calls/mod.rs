@@ -27,6 +27,9 @@ use super::connection::pool::ConnectionPool;
 const REQUESTS_MAX: usize = 176;
 /// Maximum number of calls to the program that embeds the nodes.
 const PROGRAM_CALLS_MAX: usize = 256;
+/// Maximum number of periodic requests of subscriptions in flight. On a long path, many followers
+/// then poll less often, and leave the connection to other calls.
+const POLLS_MAX: usize = 16;
 
 tokio::task_local! {
     static PROGRESS: Cell<Progress>;
@@ -57,11 +60,17 @@ pub(crate) enum Budget {
 pub(crate) struct Budgets {
     short: Arc<Queue>,
     program: Arc<Queue>,
+    /// The periodic requests of subscriptions.
+    pub(crate) polls: Arc<Queue>,
 }
 
 impl Default for Budgets {
     fn default() -> Budgets {
-        Budgets { short: Queue::new(REQUESTS_MAX), program: Queue::new(PROGRAM_CALLS_MAX) }
+        Budgets {
+            short: Queue::new(REQUESTS_MAX),
+            program: Queue::new(PROGRAM_CALLS_MAX),
+            polls: Queue::new(POLLS_MAX),
+        }
     }
 }
 

@@ -9,7 +9,6 @@ pub(crate) mod maintenance;
 pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod renewal;
-pub(crate) mod rotation;
 pub(crate) mod search;
 pub(crate) mod seats;
 pub(crate) mod standby;

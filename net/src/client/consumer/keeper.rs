@@ -10,10 +10,10 @@ use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use super::ConsumerState;
+use super::health::{ConsumerState, Outage};
 use super::progress::{Progress, Shared};
 use super::reading::Reading;
-use super::source::{Begin, Source};
+use super::source::{Begin, Source, as_loss};
 use crate::client::calls::runtime::vanished;
 use crate::client::cursors::store::{CursorStore, Offsets, moved_cursor};
 use crate::client::{RequestError, Session, Transaction};
@@ -114,7 +114,9 @@ impl Keeper {
         }
         self.until_answered(|| async {
             let mut store = self.store.lock().await;
+            self.shared.update(|progress| progress.is_storing = true);
             let stored = self.try_store(&mut store).await;
+            self.shared.update(|progress| progress.is_storing = false);
             self.publish(&store);
             stored
         })
@@ -122,7 +124,7 @@ impl Keeper {
     }
 
     async fn try_store(&self, store: &mut CursorStore) -> Result<(), Failure> {
-        let done = self.shared.progress.borrow().done.clone();
+        let done = self.shared.progress.borrow().done();
         self.check_history().await?;
 
         loop {
@@ -159,7 +161,7 @@ impl Keeper {
     }
 
     fn publish(&self, store: &CursorStore) {
-        self.shared.progress.send_modify(|progress| progress.stored = store.offsets());
+        self.shared.progress.send_modify(|progress| progress.on_stored(&store.offsets()));
     }
 
     /// Reads the cursor, and adopts the moves of other instances. Fails if the cursor was removed,
@@ -170,10 +172,9 @@ impl Keeper {
         let stored = store.offsets();
 
         let progress = self.shared.progress.borrow();
-        let has_read = !progress.done.is_empty() || !progress.delivered.is_empty();
         let went_back = stored.iter().any(|(partition, offset)| found.get(partition) < Some(offset));
-        let is_under_records = self.is_manual && !progress.delivered.is_empty() && !store.explains(&found);
-        if found.is_empty() || (has_read && went_back) || is_under_records {
+        let is_under_records = self.is_manual && progress.has_undone() && !store.explains(&found);
+        if found.is_empty() || (progress.has_read() && went_back) || is_under_records {
             return Err(moved_cursor(&self.cursor));
         }
 
@@ -184,9 +185,10 @@ impl Keeper {
     /// Commits `transaction` together with the moves past all deliveries. The outer error ends the
     /// consumer, and the inner one is a refusal of the program's own lines.
     async fn commit(&self, transaction: Transaction) -> Result<Result<Committed, Failure>, Failure> {
-        let targets = self.shared.progress.borrow().delivered.clone();
+        let targets = self.shared.progress.borrow().undone();
         let first_own_line = u64::from(transaction.next_line());
         let mut lost_fence = None;
+        let mut _outage = None;
 
         loop {
             let fence = self.await_fence(lost_fence).await?;
@@ -213,7 +215,7 @@ impl Keeper {
                 // The next attempt checks the history again, which an outage may have changed.
                 Err(failure) if self.source.client.inner.pool.is_outage(&failure) => {
                     drop(store);
-                    sleep(RETRY_AFTER).await;
+                    _outage = Some(self.pause_for(failure).await);
                     continue;
                 }
                 Err(failure) if failure.number("line") < Some(first_own_line) => return Ok(Err(failure)),
@@ -271,10 +273,15 @@ impl Keeper {
                 Err(failure) = self.hold(&session, &exclusive.lock) => Some(failure),
                 () = session.lost() => None,
             };
-            self.end_tenure();
             if let Some(failure) = failure.filter(|failure| failure.code != ErrorCode::SessionExpired) {
+                self.end_tenure();
                 return failure;
             }
+
+            // The consumer is no standby until it has a session in which to wait for the lock.
+            let expired = format!("the session of the lock {:?} has expired", exclusive.lock);
+            let _outage = self.source.health.outage(Failure::refused(ErrorCode::SessionExpired, expired));
+            self.end_tenure();
 
             let open = || async { self.source.client.session(exclusive.ttl).await.map_err(RequestError::into_failure) };
             match self.until_answered(open).await {
@@ -286,8 +293,16 @@ impl Keeper {
 
     /// Runs one tenure: waits for the lock, gives the consumer a `Reading`, and keeps the lock.
     async fn hold(&self, session: &Session, name: &str) -> Result<(), Failure> {
-        let held =
-            self.until_answered(|| async { session.lock(name).await.map_err(RequestError::into_failure) }).await?;
+        let held = loop {
+            match session.lock(name).await.map_err(RequestError::into_failure) {
+                // The wait for the lock can be long, so a short request finds the outage's end.
+                Err(failure) if self.source.client.inner.pool.is_outage(&failure) => {
+                    let _outage = self.pause_for(failure).await;
+                    self.until_answered(|| self.source.load_cursor(&self.cursor)).await?;
+                }
+                held => break held?,
+            }
+        };
 
         self.until_answered(|| async {
             let mut store = self.store.lock().await;
@@ -301,11 +316,11 @@ impl Keeper {
         let last = self.shared.progress.borrow().last;
         let is_first = self.created_at.as_ref() == Some(&offsets);
         let begin = || if is_first { Begin::Created(&offsets) } else { Begin::Resumed { offsets: &offsets, last } };
-        let subscription = self.until_answered(|| self.source.subscribe(begin())).await?;
+        let subscription = self.until_answered(|| self.source.subscribe(begin())).await.map_err(as_loss)?;
 
         let tenure = self.shared.progress.borrow().tenure;
         *lock(&self.shared.next_reading) = Some(Reading::new(subscription, tenure, Some(session.deadline())));
-        self.source.state.send_replace(ConsumerState::CatchingUp);
+        self.source.health.set(ConsumerState::CatchingUp);
         self.shared.progress.send_modify(|progress| progress.fence = Some(held.fence()));
         std::future::pending().await
     }
@@ -316,7 +331,7 @@ impl Keeper {
             progress.fence = None;
         });
         *lock(&self.shared.next_reading) = None;
-        self.source.state.send_replace(ConsumerState::Standby);
+        self.source.health.set(ConsumerState::Standby);
     }
 
     /// Repeats `request` through an outage.
@@ -324,12 +339,22 @@ impl Keeper {
     where
         F: Future<Output = Result<T, Failure>>,
     {
+        let mut _outage = None;
         loop {
             match request().await {
-                Err(failure) if self.source.client.inner.pool.is_outage(&failure) => sleep(RETRY_AFTER).await,
+                Err(failure) if self.source.client.inner.pool.is_outage(&failure) => {
+                    _outage = Some(self.pause_for(failure).await);
+                }
                 answer => return answer,
             }
         }
+    }
+
+    /// Shows an outage, and waits before the next attempt.
+    async fn pause_for(&self, cause: Failure) -> Outage {
+        let outage = self.source.health.outage(cause);
+        sleep(RETRY_AFTER).await;
+        outage
     }
 }
 

@@ -5,12 +5,16 @@
 
 mod builder;
 mod delivery;
+pub(super) mod health;
+mod items;
 mod keeper;
 mod progress;
 mod reading;
 mod source;
+mod turns;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use graven_protocol::stream_sets::partition_of;
 use graven_protocol::transactions::Committed;
@@ -19,10 +23,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub use self::builder::ConsumerBuilder;
 pub use self::delivery::{Delivery, Position};
+pub use self::health::ConsumerState;
+pub use self::items::{CursorMarks, ItemCursor};
 use self::keeper::{Commit, Keeper};
 use self::progress::{Progress, Shared};
 use self::reading::Reading;
 use self::source::{Kind, Source, as_loss};
+use self::turns::Turns;
 use super::calls::runtime::vanished;
 use super::{ConsumeError, Item, Transaction};
 use crate::lock::lock;
@@ -44,8 +51,8 @@ use crate::task::JoinHandle;
 /// ```
 ///
 /// A record is *done* when the program polls for the next one, or commits. The cursor moves past
-/// such records up to four times a second, and once more when the consumer is closed or dropped. So
-/// a record whose handler fails is delivered again after a restart.
+/// such records up to four times a second, and once more when the consumer is
+/// [closed](Consumer::close). So a record whose handler fails is delivered again after a restart.
 ///
 /// A consumer is not a `Stream`, because an adapter that buffers would mark records as done too
 /// early. For parallel work, use a [work queue](super::Work).
@@ -60,6 +67,9 @@ pub struct Consumer {
     keeper: Option<KeeperHandle>,
     /// A `commit_with` that has not returned, perhaps because it was cancelled.
     pending: Option<PendingCommit>,
+    /// Whether a `commit_with` was refused, and its deliveries are still not committed.
+    has_refused_commit: bool,
+    turns: Turns,
 }
 
 #[derive(Debug)]
@@ -83,23 +93,26 @@ struct KeeperChannels {
     _close: oneshot::Sender<()>,
 }
 
-/// What a [`Consumer`] is doing.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ConsumerState {
-    /// It waits for its [lock](ConsumerBuilder::exclusive).
-    Standby,
-    /// It has begun or resumed, and has not reached the newest record yet.
-    CatchingUp,
-    /// It has delivered all records that its node had, and follows new ones.
-    Live,
-    /// It has lost its node, and looks for another. The error is the last cause.
-    Reconnecting(ConsumeError),
+impl KeeperHandle {
+    /// Lets the keeper store the last position, and waits for it.
+    async fn close(self) -> Result<(), Failure> {
+        drop(self.channels);
+        self.task.await.unwrap_or_else(|_| Err(vanished(Outcome::Unknown)))
+    }
 }
 
 impl Consumer {
     fn new(source: Source, shared: Arc<Shared>, reading: Option<Reading>) -> Consumer {
-        Consumer { source, changes: shared.progress.subscribe(), shared, reading, keeper: None, pending: None }
+        Consumer {
+            source,
+            changes: shared.progress.subscribe(),
+            shared,
+            reading,
+            keeper: None,
+            pending: None,
+            has_refused_commit: false,
+            turns: Turns::new(),
+        }
     }
 
     fn with_keeper(mut self, keeper: Keeper) -> Consumer {
@@ -122,23 +135,38 @@ impl Consumer {
     ///
     /// - `trimmed` for any loss, unless the consumer [accepts](ConsumerBuilder::skip_trimmed) it;
     /// - `not_found` if the stream or topic was dropped;
-    /// - `conflict` if something else has moved the cursor, or if the position is from before a
-    ///   restore or from an earlier stream of that name;
+    /// - `conflict` if something else has moved the cursor, if the position is from before a
+    ///   restore or from an earlier stream of that name, or if the stream has become a topic;
     /// - `forbidden`, `unauthenticated` or `damaged`.
+    ///
+    /// After a refused [`Consumer::commit_with`] it fails with `usage`, but only until a commit has
+    /// succeeded.
     ///
     /// # Cancel safety
     /// Dropping the future loses no record.
     pub async fn next(&mut self) -> Result<Option<Delivery>, ConsumeError> {
+        let turn = self.turns.overdue();
+        if turn.is_none() && self.pending.is_none() && !self.has_refused_commit {
+            let is_manual = self.is_manual();
+            if let Some(delivery) = self.try_deliver(if is_manual { Earlier::Stay } else { Earlier::AreDone }) {
+                return Ok(Some(delivery));
+            }
+        }
+
         self.settle_cancelled_commit().await?;
+        if self.has_refused_commit {
+            let message = "`commit_with` was refused, and a later commit would pass its records without their results; \
+                call it again, or call `commit` to pass them";
+            return Err(usage(message).into());
+        }
         self.maybe_mark_done();
 
-        // A buffered record is returned without a wait. Yield now and then, so that the program's
-        // loop does not starve the client's tasks.
-        tokio::task::consume_budget().await;
-        match self.await_record().await {
-            Ok(delivery) => Ok(delivery),
-            Err(failure) => Err(self.fail(failure)),
+        if let Some(elapsed) = turn {
+            self.give_turn(elapsed).await;
         }
+        let delivery = self.await_record().await;
+        self.turns.on_turn();
+        delivery.map_err(|failure| self.fail(failure))
     }
 
     /// Like [`Consumer::next`], but also returns further records that have arrived, up to `max` in
@@ -157,7 +185,7 @@ impl Consumer {
 
         let mut batch = vec![first];
         while batch.len() < max {
-            if let Some(delivery) = self.try_deliver() {
+            if let Some(delivery) = self.try_deliver(Earlier::Stay) {
                 batch.push(delivery);
             } else if !self.skip_heartbeat() {
                 break;
@@ -181,6 +209,7 @@ impl Consumer {
         self.settle_cancelled_commit().await?;
 
         self.shared.update(Progress::mark_done);
+        self.has_refused_commit = false;
         self.await_stored().await.map_err(|failure| self.fail(failure))
     }
 
@@ -194,7 +223,8 @@ impl Consumer {
     ///
     /// # Errors
     /// If a line of `transaction` is refused, as [`Client::transact`](super::Client::transact). The
-    /// consumer then goes on, and its deliveries stay uncommitted. Otherwise as [`Consumer::next`];
+    /// deliveries then stay uncommitted, and `next` fails until this call or [`Consumer::commit`] has
+    /// committed them. Otherwise as [`Consumer::next`];
     /// `usage` without `manual`, and for the whole log, whose cursors no transaction can move.
     ///
     /// # Cancel safety
@@ -202,6 +232,12 @@ impl Consumer {
     /// with an equal transaction continues to wait for it, and another transaction is refused with
     /// `usage`. Any other call first waits for it, and ends the consumer if it was refused.
     pub async fn commit_with(&mut self, transaction: Transaction) -> Result<Committed, ConsumeError> {
+        let committed = self.try_commit_with(transaction).await;
+        self.has_refused_commit = committed.is_err() && self.keeper.is_some() && self.changes.borrow().has_undone();
+        committed
+    }
+
+    async fn try_commit_with(&mut self, transaction: Transaction) -> Result<Committed, ConsumeError> {
         if !self.is_manual() {
             return Err(usage("`commit_with` needs a cursor, and the option `manual`").into());
         }
@@ -230,8 +266,8 @@ impl Consumer {
     }
 
     /// Stores the position after the records that are done, and releases the lock. The last
-    /// delivery is not done, unless the program has committed it. Dropping a consumer does the same
-    /// in the background.
+    /// delivery is not done, unless the program has committed it. Dropping a consumer begins the
+    /// same in the background, but that needs the runtime to go on: call this before `main` returns.
     ///
     /// # Errors
     /// `timeout` if the position was not stored within the client's timeout; otherwise the error
@@ -242,17 +278,15 @@ impl Consumer {
     pub async fn close(self) -> Result<(), ConsumeError> {
         let Consumer { keeper, reading, .. } = self;
         drop(reading);
-        let Some(KeeperHandle { channels, task, .. }) = keeper else { return Ok(()) };
-
-        drop(channels);
-        Ok(task.await.unwrap_or_else(|_| Err(vanished(Outcome::Unknown)))?)
+        let Some(keeper) = keeper else { return Ok(()) };
+        Ok(keeper.close().await?)
     }
 
     /// The consumer's state, for health checks and logs. It becomes `Live` only while the program
-    /// polls, and keeps its last value once [`Consumer::next`] has reported an error or the end.
+    /// polls, and says nothing once [`Consumer::next`] has reported an error or the end.
     #[must_use]
     pub fn state(&self) -> watch::Receiver<ConsumerState> {
-        self.source.state.subscribe()
+        self.source.health.subscribe()
     }
 
     fn is_manual(&self) -> bool {
@@ -265,11 +299,22 @@ impl Consumer {
         }
     }
 
+    /// Lets the client's tasks run, after the program has run for `elapsed`. A move of the cursor
+    /// takes several round trips, so it gets up to a tenth of that time.
+    async fn give_turn(&mut self, elapsed: Duration) {
+        // Noted first, so that a call that is cancelled here does not make the next one yield again.
+        self.turns.on_turn();
+        tokio::task::yield_now().await;
+        if self.changes.borrow().is_storing {
+            let _ = tokio::time::timeout(elapsed / 10, self.changes.wait_for(|progress| !progress.is_storing)).await;
+        }
+    }
+
     async fn await_record(&mut self) -> Result<Option<Delivery>, Failure> {
         loop {
             self.changes.mark_unchanged();
             self.check()?;
-            if let Some(delivery) = self.try_deliver() {
+            if let Some(delivery) = self.try_deliver(Earlier::Stay) {
                 return Ok(Some(delivery));
             }
 
@@ -289,7 +334,7 @@ impl Consumer {
             };
             match item {
                 Some(Ok(Item::Records(records))) => reading.decode(records, &self.source),
-                Some(Ok(item)) => self.on_item(item)?,
+                Some(Ok(item)) => self.on_item(item),
                 Some(Err(error)) => return Err(as_loss(error.into_failure())),
                 None if self.is_manual() || self.keeper.is_none() => return Ok(None),
                 None => return self.await_stored().await.map(|()| None),
@@ -297,17 +342,22 @@ impl Consumer {
         }
     }
 
-    /// Takes the next record, if it has arrived. Drops `self.reading` if the lock was lost.
-    fn try_deliver(&mut self) -> Option<Delivery> {
+    /// Takes the next record, if it has arrived and the consumer has not failed. Drops
+    /// `self.reading` if the lock was lost.
+    #[inline]
+    fn try_deliver(&mut self, earlier: Earlier) -> Option<Delivery> {
         let reading = self.reading.as_mut()?;
-        let delivery = reading.try_next(&self.source);
+        reading.try_fill(&self.source);
 
         // Check the tenure and record the delivery in one update. Otherwise the keeper could begin
         // the next tenure in between, at a position before this record.
         let is_current = !reading.has_expired()
             && self.shared.update(|progress| {
-                let is_current = progress.tenure == reading.tenure;
-                if let Some(delivery) = delivery.as_ref().filter(|_| is_current) {
+                let is_current = progress.tenure == reading.tenure && progress.failure.is_none();
+                if let Some(delivery) = reading.peek().filter(|_| is_current) {
+                    if earlier == Earlier::AreDone {
+                        progress.mark_done();
+                    }
                     progress.pass(delivery.passed.0, delivery.passed.1);
                     progress.last = Some(delivery.position().0);
                 }
@@ -318,7 +368,7 @@ impl Consumer {
             self.reading = None;
             return None;
         }
-        delivery
+        reading.take()
     }
 
     /// Skips the next item if it only reports progress, and returns whether it did. A node sends
@@ -327,15 +377,14 @@ impl Consumer {
     fn skip_heartbeat(&mut self) -> bool {
         let Some(item) = self.reading.as_mut().and_then(Reading::take_heartbeat) else { return false };
         if matches!(item, Item::CaughtUp { .. }) {
-            self.source.state.send_if_modified(become_live);
+            self.source.health.on_caught_up();
         }
         true
     }
 
     /// Handles an item without records.
-    fn on_item(&mut self, item: Item) -> Result<(), Failure> {
-        let Some(reading) = &self.reading else { return Ok(()) };
-        let in_own_offsets = |next| (self.source.kind != Kind::Topic).then_some((0, next));
+    fn on_item(&mut self, item: Item) {
+        let Some(reading) = &self.reading else { return };
         // Only the log's cursor passes gaps. If a stream's cursor left offset 0 without a record, a
         // restart would wrongly report the tombstones in that gap as missed.
         let in_log = |next| (self.source.kind == Kind::Log).then_some((0, next));
@@ -343,19 +392,12 @@ impl Consumer {
         let passed = match item {
             Item::Progress { next_offset } => in_log(next_offset),
             Item::CaughtUp { next_offset } => {
-                self.source.state.send_if_modified(become_live);
+                self.source.health.on_caught_up();
                 in_log(next_offset)
             }
-            // A subscription from the beginning first reports the trims before its start.
-            Item::Trimmed { to, .. } if to <= reading.start() || self.source.skips_trimmed => in_own_offsets(to),
-            Item::StreamTrimmed { stream, to } if self.source.skips_trimmed => {
-                Some((partition_of(&self.source.name, &stream), to))
-            }
-            Item::Trimmed { from, to } => return Err(trimmed(format!("the offsets {from} to {}", to - 1), to)),
-            Item::StreamTrimmed { stream, to } => {
-                let failure = trimmed(format!("records of {stream:?} before offset {to}"), to);
-                return Err(failure.with("stream", stream.as_str()));
-            }
+            // The subscription has failed instead, if these are losses that the consumer refuses.
+            Item::Trimmed { to, .. } => Some((0, to)),
+            Item::StreamTrimmed { stream, to } => Some((partition_of(&self.source.name, &stream), to)),
             // `await_record` decodes records, and a consumer never asks for a snapshot.
             Item::Records(_) | Item::Snapshot(_) => None,
         };
@@ -368,7 +410,6 @@ impl Consumer {
             });
             self.maybe_mark_done();
         }
-        Ok(())
     }
 
     async fn await_stored(&mut self) -> Result<(), Failure> {
@@ -383,12 +424,12 @@ impl Consumer {
         let answer = (&mut pending.answer).await;
         self.pending = None;
         if let Ok(answer) = answer {
+            self.has_refused_commit &= answer.is_err();
             return answer;
         }
 
         // The keeper has ended, perhaps while the transaction was in flight.
-        let _ = self.changes.wait_for(|progress| progress.failure.is_some()).await;
-        Err(Failure { outcome: Outcome::Unknown, ..self.shared.fail(vanished(Outcome::Unknown)) })
+        Err(Failure { outcome: Outcome::Unknown, ..self.shared.await_failure().await })
     }
 
     /// Waits for a `commit_with` that was cancelled. Its refusal ends the consumer, because a later
@@ -415,17 +456,11 @@ impl Consumer {
     }
 }
 
-fn become_live(state: &mut ConsumerState) -> bool {
-    let has_caught_up = *state == ConsumerState::CatchingUp;
-    if has_caught_up {
-        *state = ConsumerState::Live;
-    }
-    has_caught_up
-}
-
-fn trimmed(records: String, first_offset: u64) -> Failure {
-    let message = format!("{records} were trimmed before the consumer read them; `skip_trimmed` accepts such losses");
-    Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first_offset)
+/// What a delivery means for the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Earlier {
+    AreDone,
+    Stay,
 }
 
 fn usage(message: &str) -> Failure {

@@ -24,10 +24,12 @@ pub(super) struct Shared {
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
+    /// Indexed by partition. The log or a single stream is partition 0.
+    partitions: Vec<Partition>,
     /// The partitions with deliveries that are not done.
-    pub(super) delivered: Offsets,
-    pub(super) done: Offsets,
-    pub(super) stored: Offsets,
+    undone: Vec<u32>,
+    /// Whether the keeper is moving the cursor.
+    pub(super) is_storing: bool,
     /// The last delivered record.
     pub(super) last: Option<RecordId>,
     /// The number of the present tenure. Only the `Reading` with this number may deliver records.
@@ -38,8 +40,17 @@ pub(super) struct Progress {
     pub(super) failure: Option<Failure>,
 }
 
+/// The offset after the records of one partition that have reached each stage, or 0.
+#[derive(Debug, Clone, Copy, Default)]
+struct Partition {
+    delivered: u64,
+    done: u64,
+    stored: u64,
+}
+
 impl Shared {
     /// Changes the progress without waking anybody.
+    #[inline]
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut Progress) -> T) -> T {
         let mut result = None;
         self.progress.send_if_modified(|progress| {
@@ -55,33 +66,79 @@ impl Shared {
         self.progress.send_modify(|_| {});
         first
     }
+
+    pub(super) async fn await_failure(&self) -> Failure {
+        let mut changes = self.progress.subscribe();
+        loop {
+            if let Some(failure) = &changes.borrow_and_update().failure {
+                return failure.clone();
+            }
+            // Cannot fail, because `self` has the sender.
+            let _ = changes.changed().await;
+        }
+    }
 }
 
 impl Progress {
-    /// Notes that all records of `partition` before the offset `next` are delivered or skipped.
-    pub(super) fn pass(&mut self, partition: u32, next: u64) {
-        let position = self.delivered.get(&partition).or(self.done.get(&partition)).copied();
-        if position.max(self.stored.get(&partition).copied()) < Some(next) {
-            self.delivered.insert(partition, next);
+    /// Notes that all records of a partition before the offset `next` are delivered or skipped.
+    #[inline]
+    pub(super) fn pass(&mut self, number: u32, next: u64) {
+        let partition = self.partition(number);
+        if next > partition.delivered.max(partition.stored) {
+            let was_done = std::mem::replace(&mut partition.delivered, next) == partition.done;
+            if was_done {
+                self.undone.push(number);
+            }
         }
     }
 
+    #[inline]
     pub(super) fn mark_done(&mut self) {
-        while let Some((partition, next)) = self.delivered.pop_first() {
-            self.done.insert(partition, next);
+        while let Some(number) = self.undone.pop() {
+            let partition = &mut self.partitions[number as usize];
+            partition.done = partition.delivered;
         }
+    }
+
+    /// Notes that the cursor is at `offsets`.
+    pub(super) fn on_stored(&mut self, offsets: &Offsets) {
+        for (&number, &offset) in offsets {
+            self.partition(number).stored = offset;
+        }
+    }
+
+    pub(super) fn has_undone(&self) -> bool {
+        !self.undone.is_empty()
+    }
+
+    pub(super) fn has_read(&self) -> bool {
+        self.partitions.iter().any(|partition| partition.delivered > 0)
     }
 
     pub(super) fn is_stored(&self) -> bool {
-        self.done.iter().all(|(partition, next)| self.stored.get(partition).copied().unwrap_or(0) >= *next)
+        self.partitions.iter().all(|partition| partition.stored >= partition.done)
+    }
+
+    /// The offset after the deliveries, in each partition with deliveries that are not done.
+    pub(super) fn undone(&self) -> Offsets {
+        self.undone.iter().map(|&number| (number, self.partitions[number as usize].delivered)).collect()
+    }
+
+    pub(super) fn done(&self) -> Offsets {
+        (0..).zip(self.partitions.iter().map(|partition| partition.done)).collect()
     }
 
     /// The later of the consumer's own position and the cursor, in each partition.
     pub(super) fn resume_at(&self) -> Offsets {
-        let mut offsets = self.stored.clone();
-        for (&partition, &next) in self.done.iter().chain(&self.delivered) {
-            offsets.entry(partition).and_modify(|offset| *offset = next.max(*offset)).or_insert(next);
+        (0..).zip(self.partitions.iter().map(|partition| partition.delivered.max(partition.stored))).collect()
+    }
+
+    #[inline]
+    fn partition(&mut self, number: u32) -> &mut Partition {
+        let index = number as usize;
+        if index >= self.partitions.len() {
+            self.partitions.resize(index + 1, Partition::default());
         }
-        offsets
+        &mut self.partitions[index]
     }
 }

@@ -37,32 +37,43 @@ impl Reading {
 
     /// Whether the lock has expired. This reads the clock, because after a pause of the process
     /// the keeper has not noticed the expiry yet.
+    #[inline]
     pub(super) fn has_expired(&self) -> bool {
         self.lease_end.as_ref().is_some_and(|end| *end.borrow() <= since_boot())
     }
 
-    /// The offset at which the subscription began.
-    pub(super) fn start(&self) -> u64 {
-        self.subscription.from()
+    /// The next record, if it is decoded already.
+    #[inline]
+    pub(super) fn peek(&self) -> Option<&Delivery> {
+        self.decoded.front()
     }
 
-    /// The next record, if it has arrived and no other item comes before it.
-    pub(super) fn try_next(&mut self, source: &Source) -> Option<Delivery> {
+    #[inline]
+    pub(super) fn take(&mut self) -> Option<Delivery> {
+        self.decoded.pop_front()
+    }
+
+    pub(super) fn into_subscription(self) -> Subscription {
+        self.subscription
+    }
+
+    /// Decodes the next records, if they have arrived and no other item comes before them.
+    #[inline]
+    pub(super) fn try_fill(&mut self, source: &Source) {
         if self.decoded.is_empty() {
             match self.peeked.take().or_else(|| self.subscription.try_next()) {
                 Some(Ok(Item::Records(records))) => self.decode(records, source),
                 other => self.peeked = other,
             }
         }
-        self.decoded.pop_front()
     }
 
-    /// Takes the item at which [`Reading::try_next`] has stopped, if it only reports progress.
+    /// Takes the item at which [`Reading::try_fill`] has stopped, if it only reports progress.
     pub(super) fn take_heartbeat(&mut self) -> Option<Item> {
         self.peeked.take_if(|item| matches!(item, Ok(Item::Progress { .. } | Item::CaughtUp { .. })))?.ok()
     }
 
-    /// Waits for the next item. Call it only after [`Reading::try_next`] has returned `None`.
+    /// Waits for the next item. Call it only after [`Reading::try_fill`] has found no record.
     pub(super) async fn next_item(&mut self) -> Option<Result<Item, StreamError>> {
         match self.peeked.take() {
             Some(item) => Some(item),
@@ -71,19 +82,19 @@ impl Reading {
     }
 
     pub(super) fn decode(&mut self, records: Records, source: &Source) {
-        let mut stream = (source.kind == Kind::Stream).then(|| source.name.clone());
+        let mut stream = (source.is_stream()).then(|| source.name.clone());
         let mut partition = 0;
 
         let mut iter = records.iter();
         while self.decoded.len() < DECODED_MAX
             && let Some(record) = iter.next()
         {
-            if source.kind != Kind::Stream && iter.stream() != stream.as_deref() {
+            if !source.is_stream() && iter.stream() != stream.as_deref() {
                 stream = iter.stream().map(Arc::from);
                 partition = stream.as_deref().map_or(0, |stream| partition_of(&source.name, stream));
             }
 
-            let stream_offset = if source.kind == Kind::Stream { Some(record.offset) } else { iter.stream_offset() };
+            let stream_offset = if source.is_stream() { Some(record.offset) } else { iter.stream_offset() };
             let passed = match stream_offset {
                 Some(offset) if source.kind == Kind::Topic => (partition, offset + 1),
                 _ => (0, record.offset + 1),

@@ -2,24 +2,23 @@
 
 use std::sync::Arc;
 
-use graven_protocol::archive::{Compacted, DescribeCompacted};
 use graven_protocol::positions::RecordId;
 use graven_protocol::stream_sets::StreamSet;
-use graven_protocol::topics::partition_name;
+use graven_protocol::work::{CursorName, DescribeCursors, MoveCursor};
 use graven_protocol::{ErrorCode, Failure};
-use tokio::sync::watch;
-use tokio::time::Instant;
 
-use super::ConsumerState;
+use super::health::Health;
 use crate::client::cursors::store::Offsets;
-use crate::client::subscription::endless::Endless;
-use crate::client::subscription::options::SubscribedStream;
-use crate::client::{Client, RequestError, Start, SubscribeError, SubscribeOptions, Subscription, subscription};
+use crate::client::streams::stream_start;
+use crate::client::subscription::source::Source as Subscribed;
+use crate::client::{Client, RequestError, Start, SubscribeOptions, Subscription};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Log,
+    /// A stream that must not be a topic of several partitions.
     Stream,
+    Partition,
     Topic,
 }
 
@@ -31,15 +30,18 @@ pub(super) struct Source {
     pub(super) name: Arc<str>,
     /// The id that the stream or topic had when the consumer began.
     pub(super) id: u64,
-    pub(super) skips_trimmed: bool,
-    pub(super) state: watch::Sender<ConsumerState>,
+    /// The options of each subscription. Their start applies if the consumer has no position.
+    pub(super) options: SubscribeOptions,
+    pub(super) health: Health,
+    /// Whether the subscriptions outlast every outage.
+    pub(super) is_endless: bool,
 }
 
 /// Where a subscription begins.
 #[derive(Debug)]
 pub(super) enum Begin<'a> {
-    /// The consumer has no position, so nothing before this start is a loss.
-    First(Start),
+    /// At the start that the program has given.
+    First,
     /// At a cursor that this consumer has just created.
     Created(&'a Offsets),
     /// At a position from an earlier read. `last` is the last record of that read, if it is known.
@@ -50,14 +52,28 @@ pub(super) enum Begin<'a> {
     After(RecordId),
 }
 
+/// The cursor of a consumer that has just started.
+#[derive(Debug)]
+pub(super) struct OpenedCursor {
+    pub(super) offsets: Offsets,
+    pub(super) is_new: bool,
+    /// Whether a trim has deleted records from after the time at which the new cursor starts.
+    pub(super) has_lost_start: bool,
+}
+
 impl Source {
     /// The name and id of the stream or topic; `None` for the log.
     pub(super) fn stream(&self) -> Option<(&str, u64)> {
         (self.kind != Kind::Log).then_some((&self.name, self.id))
     }
 
+    /// Whether the source is one stream, so that its records have that stream's offsets.
+    pub(super) fn is_stream(&self) -> bool {
+        matches!(self.kind, Kind::Stream | Kind::Partition)
+    }
+
     /// Fails if the stream or topic was dropped.
-    pub(super) async fn check_id(&self) -> Result<(), Failure> {
+    async fn check_id(&self) -> Result<(), Failure> {
         match self.stream() {
             Some((name, id)) => self.client.check_stream_id(name, id).await,
             None => Ok(()),
@@ -69,7 +85,7 @@ impl Source {
     pub(super) async fn check_history(&self, last: Option<RecordId>) -> Result<(), Failure> {
         self.check_id().await?;
         let Some(last) = last else { return Ok(()) };
-        match self.client.check_position(&self.options(Start::Beginning, Vec::new()), last).await {
+        match self.client.inner.run(&self.subscribed(Vec::new()).position_check(last)).await {
             // The consumer has the record already, so a damaged copy at the leader must not end it.
             Err(failure) if failure.code == ErrorCode::Damaged => Ok(()),
             checked => checked,
@@ -78,120 +94,114 @@ impl Source {
 
     /// The offsets of the cursor `name`; empty if it does not exist.
     pub(super) async fn load_cursor(&self, name: &str) -> Result<Offsets, Failure> {
-        let offsets = match self.kind {
-            Kind::Log => self.client.cursor(name).get().await.map(|offset| vec![offset]),
-            Kind::Stream => self.client.stream(&self.name).cursor(name).get().await.map(|offset| vec![offset]),
-            Kind::Topic => self.client.topic_cursor(&self.name, name).info().await.map(|info| {
-                info.into_iter().flat_map(|info| info.partitions).map(|partition| partition.offset).collect()
-            }),
-        };
-
-        let offsets = offsets.map_err(RequestError::into_failure)?;
+        let offsets = self.describe_cursor(name).await.map_err(RequestError::into_failure)?;
         self.check_id().await?;
         Ok(by_partition(offsets))
     }
 
-    /// Creates the cursor `name` at `start`, unless it exists. Returns its offsets.
-    pub(super) async fn create_cursor(&self, name: &str, start: Start) -> Result<Offsets, Failure> {
-        let offsets = match self.kind {
-            Kind::Log => {
-                let opened = self.client.subscribe_with(self.options(start, Vec::new())).await;
-                let offset = opened.map_err(SubscribeError::into_failure)?.from();
-                self.client.cursor(name).advance(offset).await.map(|offset| vec![Some(offset)])
-            }
-            Kind::Stream => {
-                self.client.stream(&self.name).cursor(name).create(start).await.map(|(offset, _)| vec![Some(offset)])
-            }
-            Kind::Topic => self.client.topic_cursor(&self.name, name).create(start).await.map(|(offsets, _)| offsets),
-        };
+    /// Finds the cursor `name`, and creates it in each partition that lacks it.
+    pub(super) async fn open_cursor(&self, name: &str) -> Result<OpenedCursor, Failure> {
+        let mut offsets = self.describe_cursor(name).await.map_err(RequestError::into_failure)?;
+        let is_new = offsets.iter().all(Option::is_none);
+        let mut has_lost_start = false;
 
-        let offsets = offsets.map_err(RequestError::into_failure)?;
-        self.check_id().await?;
-        Ok(by_partition(offsets))
-    }
-
-    /// Opens a subscription that outlasts outages. The opening itself ends with the timeout.
-    pub(super) async fn subscribe(&self, begin: Begin<'_>) -> Result<Subscription, Failure> {
-        let (options, last) = match begin {
-            Begin::First(ref start) => (self.options(start.clone(), Vec::new()), None),
-            Begin::Created(offsets) => (self.options_at(offsets), None),
-            Begin::Resumed { offsets, last } => (self.options_at(offsets), last),
-            Begin::After(last) => (self.options(Start::Offset(last.offset.saturating_add(1)), Vec::new()), Some(last)),
-        };
-
-        // A start that the program chose may really lie beyond the end. For a stored position,
-        // `out_of_range` means that the node lags.
-        let pool = &self.client.inner.pool;
-        let may_lag_until = Instant::now() + pool.timeout;
-        let subscription = loop {
-            let endless = Endless { last, state: self.state.clone() };
-            match subscription::open_endless(self.client.inner.clone(), options.clone(), endless).await {
-                Err(failure) if failure.code == ErrorCode::OutOfRange && !matches!(begin, Begin::First(_)) => {
-                    if Instant::now() >= may_lag_until {
-                        return Err(Failure { code: ErrorCode::Unavailable, ..failure });
-                    }
-                    pool.pause().await;
+        if is_new || offsets.contains(&None) {
+            offsets = match self.create_cursor(name, self.options.start.clone()).await {
+                Err(error) if error.code() == ErrorCode::Trimmed && self.options.skip_trimmed => {
+                    has_lost_start = true;
+                    self.create_cursor(name, Start::Offset(self.first_offset().await?)).await
                 }
-                opened => break opened.map_err(as_loss)?,
+                created => created,
             }
-        };
-
-        let tombstones_end = subscription.tombstones_end().unwrap_or(0);
-        match begin {
-            Begin::Resumed { offsets, .. } if self.kind == Kind::Topic && tombstones_end > 0 => {
-                self.check_partitions_tombstones(offsets).await?;
-            }
-            Begin::Resumed { .. } | Begin::After(_) => check_tombstones(subscription.from(), tombstones_end)?,
-            Begin::First(_) | Begin::Created(_) => {}
+            .map_err(RequestError::into_failure)?;
         }
-        Ok(subscription)
+        self.check_id().await?;
+        Ok(OpenedCursor { offsets: by_partition(offsets), is_new, has_lost_start })
     }
 
-    fn options_at(&self, offsets: &Offsets) -> SubscribeOptions {
+    async fn describe_cursor(&self, name: &str) -> Result<Vec<Option<u64>>, RequestError> {
+        Ok(match self.kind {
+            Kind::Log => vec![self.client.cursor(name).get().await?],
+            Kind::Stream | Kind::Partition => {
+                let (mut found, _) = self.client.run(&DescribeCursors::One(self.cursor_name(name))).await?;
+                vec![found.pop().map(|cursor| cursor.offset)]
+            }
+            Kind::Topic => {
+                let info = self.client.topic_cursor(&self.name, name).info().await?;
+                info.into_iter().flat_map(|info| info.partitions).map(|partition| partition.offset).collect()
+            }
+        })
+    }
+
+    async fn create_cursor(&self, name: &str, start: Start) -> Result<Vec<Option<u64>>, RequestError> {
+        Ok(match self.kind {
+            Kind::Log => vec![Some(self.client.cursor(name).advance(self.first_offset().await?).await?)],
+            Kind::Stream | Kind::Partition => {
+                let create = MoveCursor::Create { cursor: self.cursor_name(name), start: stream_start(&start) };
+                vec![Some(self.client.run(&create).await?.0)]
+            }
+            Kind::Topic => self.client.topic_cursor(&self.name, name).create(start).await?.0,
+        })
+    }
+
+    fn cursor_name(&self, name: &str) -> CursorName {
+        CursorName { stream: self.name.to_string(), name: name.to_owned() }
+    }
+
+    /// The offset to which a node resolves the program's start.
+    async fn first_offset(&self) -> Result<u64, Failure> {
+        Ok(self.subscribe(Begin::First).await?.from())
+    }
+
+    /// Opens a subscription. The opening ends with the timeout, even if the subscription is endless.
+    pub(super) async fn subscribe(&self, begin: Begin<'_>) -> Result<Subscription, Failure> {
+        let mut options = self.options.clone();
+        let mut partitions = Vec::new();
+        match begin {
+            Begin::First => {}
+            Begin::Created(offsets) => {
+                options.is_first_start = !matches!(options.start, Start::Offset(_)) && !options.check_tombstones;
+                (options.start, partitions) = self.start_at(offsets);
+            }
+            Begin::Resumed { offsets, last } => {
+                options.after = last;
+                (options.start, partitions) = self.start_at(offsets);
+            }
+            Begin::After(last) => {
+                options.after = Some(last);
+                options.start = Start::Offset(last.offset.saturating_add(1));
+            }
+        }
+
+        let health = self.is_endless.then(|| self.health.clone());
+        self.client.open_subscription(self.subscribed(partitions), options, health).await
+    }
+
+    /// The start of a subscription at `offsets`, and for a topic its offset in each partition.
+    fn start_at(&self, offsets: &Offsets) -> (Start, Vec<u64>) {
         let offset = |number| offsets.get(&number).copied().unwrap_or(0);
         if self.kind != Kind::Topic {
-            return self.options(Start::Offset(offset(0)), Vec::new());
+            return (Start::Offset(offset(0)), Vec::new());
         }
 
         let last = offsets.keys().next_back().copied().unwrap_or(0);
-        self.options(Start::Beginning, (0..=last).map(offset).collect())
+        (Start::Beginning, (0..=last).map(offset).collect())
     }
 
-    fn options(&self, start: Start, partitions: Vec<u64>) -> SubscribeOptions {
-        let mut options = SubscribeOptions::new(start);
-        options.skip_gaps = true;
-        options.skip_trimmed = self.skips_trimmed;
-        options.check_tombstones = self.kind != Kind::Log && !self.skips_trimmed;
-
+    fn subscribed(&self, offsets: Vec<u64>) -> Subscribed {
         let name = self.name.to_string();
         match self.kind {
-            Kind::Log => {}
-            Kind::Stream => options.stream = Some(SubscribedStream { name, id: self.id }),
-            Kind::Topic => options.set = Some(StreamSet::Topic { name, id: self.id, offsets: partitions }),
+            Kind::Log => Subscribed::Log,
+            Kind::Stream | Kind::Partition => {
+                Subscribed::Stream { name, id: self.id, is_partition: self.kind == Kind::Partition }
+            }
+            Kind::Topic => Subscribed::Set(StreamSet::Topic { name, id: self.id, offsets }),
         }
-        options
-    }
-
-    async fn check_partitions_tombstones(&self, offsets: &Offsets) -> Result<(), Failure> {
-        for (&number, &offset) in offsets.iter().filter(|(_, offset)| **offset > 0) {
-            let question = DescribeCompacted::Stream(partition_name(&self.name, number));
-            let compacted = self.client.inner.run(&question).await?.unwrap_or_default();
-            check_tombstones(offset, compacted.tombstones_end)?;
-        }
-        Ok(())
     }
 }
 
 fn by_partition(offsets: Vec<Option<u64>>) -> Offsets {
     (0..).zip(offsets).filter_map(|(number, offset)| Some((number, offset?))).collect()
-}
-
-/// Fails if a reader that resumes at the offset `from` may keep a key whose tombstone is removed.
-fn check_tombstones(from: u64, tombstones_end: u64) -> Result<(), Failure> {
-    if (1..tombstones_end).contains(&from) {
-        return Err(as_loss(Compacted { end: 0, tombstones_end }.missed_tombstone()));
-    }
-    Ok(())
 }
 
 /// Gives the failure for a missed tombstone the code of all other losses.

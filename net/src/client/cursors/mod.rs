@@ -13,10 +13,9 @@ use super::{Client, unexpected};
 /// cursor's consumer needs.
 ///
 /// A cursor is as durable as the log. It does not prevent trims, and a trim does not move it. A
-/// subscription that starts at a trimmed offset ends with `trimmed`, or begins with
-/// [`Item::Trimmed`](super::Item::Trimmed). A consumer that advances its cursor after it has
-/// processed a record sees each record at least once. Each move waits for a commit, so a consumer
-/// of a busy log should move its cursor only a few times a second.
+/// subscription that starts at a trimmed offset fails with `trimmed`. A consumer that advances its
+/// cursor after it has processed a record sees each record at least once. Each move waits for a
+/// commit, so a consumer of a busy log should move its cursor only a few times a second.
 ///
 /// ```no_run
 /// # use graven_net::client::{Client, Item, Start};
@@ -25,15 +24,9 @@ use super::{Client, unexpected};
 /// let start = cursor.get().await?.map_or(Start::Beginning, Start::Offset);
 /// let mut stream = client.subscribe(start).await?;
 /// while let Some(item) = stream.next().await {
-///     match item? {
-///         Item::Records(batch) => {
-///             // .. process the batch, then:
-///             cursor.advance(batch.last() + 1).await?;
-///         }
-///         Item::Trimmed { .. } | Item::StreamTrimmed { .. } => {
-///             return Err("unread records were trimmed".into());
-///         }
-///         _ => {} // Heartbeats.
+///     if let Item::Records(batch) = item? {
+///         // .. process the batch, then:
+///         cursor.advance(batch.last() + 1).await?;
 ///     }
 /// }
 /// # Ok(())

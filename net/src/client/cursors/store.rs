@@ -1,4 +1,4 @@
-//! Stores a reader's position in its cursor, for `Consumer` and for `graven read --cursor`.
+//! Stores a reader's position in its cursor.
 //!
 //! Each move is conditional, so that a second reader is noticed. It is also pinned to the stream or
 //! topic that the read began with: by its name alone, a move could skip unread records of a later
@@ -23,11 +23,9 @@ const MOVES_AT_ONCE: usize = 32;
 /// The offset of the next record in each partition. The log or a single stream is partition 0.
 pub(crate) type Offsets = BTreeMap<u32, u64>;
 
-/// A reader's cursor, and its offsets as far as the reader knows. Public only for the `graven`
-/// command.
-#[doc(hidden)]
+/// A reader's cursor, and its offsets as far as the reader knows.
 #[derive(Debug)]
-pub struct CursorStore {
+pub(crate) struct CursorStore {
     cursor: Arc<PinnedCursor>,
     /// Lacks the partitions in which the cursor does not exist yet.
     partitions: BTreeMap<u32, Partition>,
@@ -51,8 +49,7 @@ struct Partition {
 impl CursorStore {
     /// The cursor `name`, which is at `offsets`. `stream` is the name and id of its stream or
     /// topic, and `None` for a cursor of the log.
-    #[must_use]
-    pub fn new(client: &Client, name: &str, stream: Option<(&str, u64)>, offsets: &Offsets) -> CursorStore {
+    pub(crate) fn new(client: &Client, name: &str, stream: Option<(&str, u64)>, offsets: &Offsets) -> CursorStore {
         let stream = stream.map(|(name, id)| (name.to_owned(), id));
         let cursor = PinnedCursor { client: client.clone(), name: name.to_owned(), stream };
         let mut store = CursorStore { cursor: Arc::new(cursor), partitions: BTreeMap::new() };
@@ -68,7 +65,7 @@ impl CursorStore {
     ///
     /// # Cancel safety
     /// Not cancel-safe: a later call may take this call's move for that of another reader.
-    pub async fn store(&mut self, targets: &Offsets) -> Result<(), RequestError> {
+    pub(crate) async fn store(&mut self, targets: &Offsets) -> Result<(), RequestError> {
         let stored = self.offsets();
         let due = targets.iter().filter(|(number, target)| **target > stored.get(number).copied().unwrap_or(0));
         let due: Vec<(u32, u64)> = due.map(|(number, target)| (*number, *target)).collect();
@@ -196,7 +193,7 @@ impl Client {
 }
 
 /// Like [`JoinSet::join_all`], which would panic if the runtime ends meanwhile.
-async fn join_all<T: 'static>(mut tasks: JoinSet<T>) -> Result<Vec<T>, Failure> {
+pub(crate) async fn join_all<T: 'static>(mut tasks: JoinSet<T>) -> Result<Vec<T>, Failure> {
     let mut results = Vec::new();
     while let Some(result) = tasks.join_next().await {
         results.push(result.map_err(|_| vanished(Outcome::Unknown))?);

@@ -1,7 +1,7 @@
 //! The options of a subscription.
 
 use graven_protocol::feed::Start;
-use graven_protocol::stream_sets::StreamSet;
+use graven_protocol::positions::RecordId;
 
 #[cfg(doc)]
 use crate::client::{Item, Subscription};
@@ -17,9 +17,9 @@ pub struct SubscribeOptions {
     pub node: Option<String>,
     /// The subscription ends before the record with this offset. `None` follows the log forever.
     pub until: Option<u64>,
-    /// Accept a start at a trimmed offset, which is otherwise an error. Records that are trimmed
-    /// during the subscription are always reported: as [`Item::Trimmed`], or for a topic or a
-    /// prefix as [`Item::StreamTrimmed`].
+    /// Go on after a loss, which is otherwise an error. Trimmed records are then reported as
+    /// [`Item::Trimmed`], or for a topic or a prefix as [`Item::StreamTrimmed`]. Missed tombstones
+    /// are reported by [`Subscription::tombstones_end`].
     pub skip_trimmed: bool,
     /// Report the gaps that compaction leaves in a stream as [`Item::Progress`] instead of
     /// [`Item::Trimmed`]. The gaps that streams leave in the whole log are always reported so.
@@ -27,15 +27,12 @@ pub struct SubscribeOptions {
     /// Read up to `until` (by default the current end offset), and further if a key would otherwise
     /// be missed. That happens if compaction replaces a record by a newer one beyond `until`. The
     /// read is extended at most three times, and fails with `conflict` if that is not enough.
-    /// Implies `check_tombstones`.
     ///
-    /// After a lost connection, a leader must confirm that the read need not be extended. If no
-    /// leader answers, the read of a compacted stream fails, and the read of an uncompacted stream
-    /// ends with a [notice](Subscription::take_notices).
+    /// After a lost connection, a leader must confirm that the read need not be extended.
     pub moving_end: bool,
-    /// Fail with `conflict` if compaction removes an unread tombstone while the subscription
-    /// reconnects. Also makes [`Subscription::tombstones_end`] available. Opening the subscription
-    /// then needs a leader, unless `node` is set.
+    /// Fail with `conflict` for every removed tombstone after the start: also if the start is a time
+    /// or the last records, and also with `skip_trimmed`. By default, only a reader that may have
+    /// the deleted key fails: one that starts at an offset, or that has received records.
     pub check_tombstones: bool,
     /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
     pub window_bytes: usize,
@@ -43,19 +40,12 @@ pub struct SubscribeOptions {
     /// that stream was dropped, the subscription fails with `not_found`, even if a new stream has
     /// the same name.
     pub stream_id: Option<u64>,
-    /// Set to subscribe to a named stream instead of the log.
-    pub(crate) stream: Option<SubscribedStream>,
-    /// If set, the subscription reads this set of streams instead of the whole log.
-    pub(crate) set: Option<StreamSet>,
+    /// The last record that the reader has received before this subscription.
+    pub(crate) after: Option<RecordId>,
+    /// Whether the start's offsets only mark where a new reader begins, which has no earlier keys.
+    pub(crate) is_first_start: bool,
     /// Whether `node` applies only until the subscription is open.
     pub(crate) unpins: bool,
-}
-
-/// The named stream that a subscription reads.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SubscribedStream {
-    pub(crate) name: String,
-    pub(crate) id: u64,
 }
 
 impl SubscribeOptions {
@@ -72,10 +62,23 @@ impl SubscribeOptions {
             check_tombstones: false,
             window_bytes: 4 << 20,
             stream_id: None,
-            stream: None,
-            set: None,
+            after: None,
+            is_first_start: false,
             unpins: false,
         }
+    }
+
+    /// A subscription after the record `last`, which fails unless its source has had that record.
+    /// Public only for the `graven` command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after(last: RecordId) -> SubscribeOptions {
+        SubscribeOptions { after: Some(last), ..SubscribeOptions::new(Start::Offset(last.offset.saturating_add(1))) }
+    }
+
+    /// Whether the subscription asks for no record, and so misses none.
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!((&self.start, self.until), (Start::Offset(from), Some(until)) if until <= *from)
     }
 
     /// Lets the subscription leave `node` after it has begun there. Public only for the `graven`

@@ -19,12 +19,10 @@ pub(crate) struct Position {
 }
 
 impl Position {
-    /// Called when a node accepts the subscription at the offset `from`. Only the first call sets
-    /// the position: if a node later resumes at a higher offset, it must report the skipped records
-    /// as trimmed.
-    pub(crate) fn begin(&mut self, from: u64) {
+    /// Called when a node accepts the subscription, which goes on at the offset `next`.
+    pub(crate) fn begin(&mut self, next: u64) {
         self.next_entry_offset = None;
-        self.next.get_or_insert(from);
+        self.next = Some(next);
     }
 
     pub(crate) fn is_done(&self) -> bool {

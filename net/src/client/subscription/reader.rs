@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::client::connection::link::Link;
 use crate::client::connection::seats::Seat;
+use crate::client::resume::lost;
 use crate::framing::chunk_queue::ChunkQueue;
 use crate::wire;
 
@@ -37,6 +38,14 @@ impl End {
             ErrorCode::Unavailable | ErrorCode::Timeout => End::Lost(failure.message),
             ErrorCode::Damaged => End::Damaged(failure),
             _ => End::Failed(failure),
+        }
+    }
+
+    pub(crate) fn into_failure(self) -> Failure {
+        match self {
+            End::Done => lost("the stream ended early"),
+            End::Lost(sentence) => lost(sentence),
+            End::Damaged(failure) | End::Failed(failure) | End::NeedsSnapshot(failure) => failure,
         }
     }
 }

@@ -4,7 +4,8 @@ use graven_protocol::feed::Start;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::{ErrorCode, Failure};
 
-use crate::client::{Client, RequestError, SubscribeError, SubscribeOptions, Subscription, subscription};
+use super::source::Source;
+use crate::client::{Client, SubscribeError, SubscribeOptions, Subscription};
 
 impl Client {
     /// Subscribes to all partitions of a topic, including partitions added later. Records are
@@ -15,23 +16,13 @@ impl Client {
     /// [`RecordsIter::stream_offset`](crate::client::RecordsIter::stream_offset) tell a record's
     /// partition and its offset there.
     ///
-    /// If a trim deletes records that were not delivered yet, the subscription reports that as
-    /// [`Item::StreamTrimmed`](crate::client::Item::StreamTrimmed), and goes on. A program that
-    /// ignores this item misses the loss.
-    ///
     /// ```no_run
     /// # use graven_net::client::{Client, Item, Start, SubscribeOptions};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let options = SubscribeOptions::new(Start::Beginning);
     /// let mut items = client.subscribe_topic("orders", options).await?;
     /// while let Some(item) = items.next().await {
-    ///     let records = match item? {
-    ///         Item::Records(records) => records,
-    ///         Item::Trimmed { .. } | Item::StreamTrimmed { .. } => {
-    ///             return Err("unread records were trimmed".into());
-    ///         }
-    ///         _ => continue, // Heartbeats.
-    ///     };
+    ///     let Item::Records(records) = item? else { continue };
     ///     let mut records = records.iter();
     ///     while let Some(record) = records.next() {
     ///         println!("{:?}: {:?}", records.stream(), record.payload);
@@ -59,9 +50,10 @@ impl Client {
         offsets: Vec<u64>,
         options: SubscribeOptions,
     ) -> Result<Subscription, SubscribeError> {
+        let first = self.stream(name);
         let id = match options.stream_id {
             Some(id) => id,
-            None => self.stream(name).id_to_read(options.node.as_deref()).await.map_err(RequestError::into_failure)?,
+            None => first.id_to_read(first.existing(), options.node.as_deref()).await?,
         };
         self.subscribe_set(StreamSet::Topic { name: name.to_owned(), id, offsets }, options).await
     }
@@ -80,16 +72,11 @@ impl Client {
         self.subscribe_set(StreamSet::Prefix(prefix.to_owned()), options).await
     }
 
-    async fn subscribe_set(
-        &self,
-        set: StreamSet,
-        mut options: SubscribeOptions,
-    ) -> Result<Subscription, SubscribeError> {
+    async fn subscribe_set(&self, set: StreamSet, options: SubscribeOptions) -> Result<Subscription, SubscribeError> {
         if matches!(options.start, Start::Snapshot(_) | Start::Stream { .. } | Start::Set { .. }) {
             let message = "a subscription to several streams must start at an offset or a time";
             return Err(Failure::refused(ErrorCode::Usage, message).into());
         }
-        options.set = Some(set);
-        Ok(subscription::open(self.inner.clone(), options).await?)
+        Ok(self.open_subscription(Source::Set(set), options, None).await?)
     }
 }

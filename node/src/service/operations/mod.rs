@@ -48,6 +48,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<keys::ApplyChanges>(),
     entry::<graven_protocol::positions::CheckPosition>(),
     entry::<graven_protocol::positions::HistoryAge>(),
+    entry::<graven_protocol::positions::DescribeSource>(),
     entry::<receipts::FindEvidence>(),
     entry::<receipts::IssueReceipt>(),
     entry::<receipts::ListChains>(),

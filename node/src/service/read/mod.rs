@@ -3,6 +3,7 @@
 pub(crate) mod client_feed;
 pub(crate) mod drop_filter;
 pub(crate) mod feeds;
+mod history;
 pub(crate) mod lag;
 mod last_records;
 pub(crate) mod positions;

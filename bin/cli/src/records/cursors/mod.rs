@@ -192,19 +192,12 @@ impl Cursor {
 
 /// A cursor of the whole log or of a stream.
 #[derive(Debug, Clone)]
-pub(crate) enum AnyCursor {
+enum AnyCursor {
     Log(Client, graven_net::client::Cursor),
     Stream(StreamCursor),
 }
 
 impl AnyCursor {
-    pub(crate) fn new(client: &Client, stream: Option<&str>, name: &str) -> AnyCursor {
-        match stream {
-            Some(stream) => AnyCursor::Stream(client.stream(stream).cursor(name)),
-            None => AnyCursor::Log(client.clone(), client.cursor(name)),
-        }
-    }
-
     async fn get(&self) -> CliResult<Option<u64>> {
         Ok(match self {
             AnyCursor::Log(_, cursor) => cursor.get().await?,
@@ -238,17 +231,6 @@ impl AnyCursor {
             }
         }
         Ok(Some(info))
-    }
-
-    /// Creates the cursor at `from` unless it exists. Returns its offset, and whether it is new.
-    pub(crate) async fn create(&self, from: From) -> CliResult<(u64, bool)> {
-        Ok(match self {
-            AnyCursor::Log(client, cursor) => match cursor.get().await? {
-                Some(offset) => (offset, false),
-                None => (cursor.advance(log_offset(client, from).await?).await?, true),
-            },
-            AnyCursor::Stream(cursor) => cursor.create(start_of(from)).await?,
-        })
     }
 }
 

@@ -3,23 +3,12 @@
 use graven_net::client::{Client, TopicCursorInfo};
 use graven_node::render::topic_work::{dead_letter_streams, json_info, json_listed, json_offsets};
 use graven_protocol::archive::DescribeCompacted;
-use graven_protocol::topic_work::CountPartitions;
 use serde_json::{Value, json};
 
 use crate::error::{CliResult, Failure};
 use crate::out::note;
 use crate::records::cursors::{Action, describe_unfinished, start_of, unknown};
 use crate::{Global, out};
-
-/// Prints a note if `stream` is only the first of several partitions. Best effort, because nodes of
-/// older versions do not report partitions.
-pub(crate) async fn note_other_partitions(client: &Client, stream: &str, global: &Global) {
-    if !global.quiet
-        && let Ok(count @ 2..) = client.run(&CountPartitions(stream.to_owned())).await
-    {
-        note(global, format_args!("this is only partition 0 of {count}; use --topic {stream} for all of them"));
-    }
-}
 
 /// Prints a note if a cursor's `lag` may count records that compaction has removed. Best effort.
 pub(crate) async fn note_gaps_in_lag(client: &Client, stream: &str, lag: u64, global: &Global) {

@@ -4,20 +4,15 @@
 //! A record that is still in a pipe or socket is lost if that program dies. So a record counts as
 //! delivered only when all its bytes are written, and the kernel reports that they were read.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fs::File;
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
 
-use graven_net::client::CursorStore;
 use graven_net::lock::lock;
-use tokio::sync::oneshot;
 
-use crate::error::{CliResult, ErrorCode};
 use crate::out::warn;
 use crate::records::read::backlog::{Backlog, Unread, Writes};
 
-const COMMIT_EVERY: Duration = Duration::from_millis(250);
 /// The largest write to a pipe that POSIX guarantees to be atomic.
 const PIPE_BUF: usize = 4096;
 
@@ -40,7 +35,7 @@ struct Progress {
     is_discarded: bool,
     /// The records that stdout's reader has not consumed yet.
     ends: VecDeque<RecordEnd>,
-    /// The offset after the last record that stdout's reader has consumed.
+    /// The offset after the last record that stdout's reader has consumed; 0 if there is none.
     offset: u64,
 }
 
@@ -53,8 +48,7 @@ struct RecordEnd {
 }
 
 impl Delivered {
-    /// Starts tracking `stdout`. `offset` is the offset of the first record to be printed.
-    pub(crate) fn new(stdout: &File, offset: u64) -> Delivered {
+    pub(crate) fn new(stdout: &File) -> Delivered {
         let backlog = Backlog::of(stdout).unwrap_or_else(|_| {
             warn(
                 "cannot tell what the next program has read from this kind of stdout, so the cursor passes records \
@@ -62,7 +56,7 @@ impl Delivered {
             );
             None
         });
-        Delivered { backlog, progress: Mutex::new(Progress { offset, ..Progress::default() }) }
+        Delivered { backlog, progress: Mutex::default() }
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -120,23 +114,5 @@ impl Delivered {
         self.offset();
         let progress = self.progress();
         progress.ends.is_empty() || progress.is_discarded
-    }
-}
-
-/// The cursor of `read --cursor`.
-/// Advances `cursor` past the records that stdout's reader has consumed: four times a second, and
-/// once more when `end` resolves. `consumed` returns the offset after them in each partition.
-pub(crate) async fn keep_committed(
-    mut cursor: CursorStore,
-    consumed: impl Fn() -> BTreeMap<u32, u64>,
-    mut end: oneshot::Receiver<()>,
-) -> CliResult {
-    loop {
-        let is_last = tokio::time::timeout(COMMIT_EVERY, &mut end).await.is_ok();
-        match cursor.store(&consumed()).await {
-            Err(error) if !is_last && matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Timeout) => {}
-            Ok(()) if !is_last => {}
-            stored => return Ok(stored?),
-        }
     }
 }

@@ -17,10 +17,8 @@ use crate::records::read::delivered::Delivered;
 const PRINTED_BETWEEN_CHECKS: usize = 4096;
 
 #[derive(Debug)]
-pub(crate) struct TopicCursors {
+pub(super) struct TopicCursors {
     topic: String,
-    /// The offset at which the read begins in each partition.
-    start: Vec<u64>,
     delivered: Arc<Delivered>,
     state: Mutex<State>,
 }
@@ -42,18 +40,13 @@ struct Printed {
 }
 
 impl TopicCursors {
-    pub(super) fn new(topic: &str, start: Vec<u64>, delivered: Arc<Delivered>) -> Self {
+    pub(super) fn new(topic: &str, delivered: Arc<Delivered>) -> Self {
         let state = Mutex::new(State { printed: VecDeque::new(), consumed: BTreeMap::new() });
-        TopicCursors { topic: topic.to_owned(), start, delivered, state }
+        TopicCursors { topic: topic.to_owned(), delivered, state }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
-    }
-
-    /// The offset at which the read begins in each partition.
-    pub(super) fn offsets(&self) -> Vec<u64> {
-        self.start.clone()
     }
 
     /// Queues a cursor advance for the partition whose stream is named `stream`. The cursor may
