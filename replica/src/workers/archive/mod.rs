@@ -12,7 +12,7 @@
 //!   `packed/batch.rs` and `row.rs` (tombstones' ages), `features/topics/compaction.rs` (enabling
 //!   and disabling compaction), `features/streams/removals.rs` (what readers may have missed).
 //!   Elsewhere: `node/src/service/streams/feed.rs` (gaps); replays in
-//!   `net/src/client/subscription/replay.rs` and `node/http/src/read/replay.rs`.
+//!   `net/src/client/subscription` and `node/http/src/read/replay.rs`.
 //! - **Reads from the bucket**: `archiver/placement.rs` (which files stay on the disk), `remote.rs`
 //!   (index files). Elsewhere: `node/src/bucket/objects.rs` (read-ahead).
 
