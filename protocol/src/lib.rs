@@ -59,10 +59,13 @@ pub use self::cluster::status::Behind;
 /// Maximum size of a control message. Most have a few hundred bytes; a status report on seven nodes
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;
-/// Maximum size of a client's hello, request or subscribe message. A node reserves this much memory
-/// for each stream on which a request may still arrive. The largest real request, adding a member,
-/// has a few hundred bytes.
+/// Maximum size of a client's hello or request. A node reserves this much memory for each stream on
+/// which a request may still arrive. The largest real request, adding a member, has a few hundred
+/// bytes.
 pub const MAX_REQUEST_BYTES: usize = 4 << 10;
+/// Maximum size of a subscribe message. The largest one has a topic's name, and an offset of up to
+/// nine bytes for each of its partitions.
+pub const MAX_SUBSCRIBE_BYTES: usize = 12 << 10;
 
 /// A session id has two parts, and this is the bit position at which the upper part starts. The
 /// upper part is a tag of the client; before [`levels::SHARED_SESSIONS_LEVEL`] it is 0 unless the

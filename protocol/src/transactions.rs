@@ -23,7 +23,8 @@ pub const STAGED_VERSION: u16 = 4;
 pub const TRANSACTIONAL_IDS_PREFIX: [u8; 4] = 11u32.to_le_bytes();
 /// Maximum size of an encoded transaction.
 pub const TRANSACTION_BYTES_MAX: usize = OPERATION_BYTES_MAX;
-/// Maximum number of streams, keys and cursors that one transaction may refer to.
+/// Maximum number of streams, keys and cursors that one transaction may refer to. As many cursors
+/// again may be in partitions 1 and higher, so that a cursor can move in all partitions of a topic.
 pub const TRANSACTION_NAMES_MAX: usize = 1024;
 
 /// The operation that commits a transaction.

@@ -55,7 +55,7 @@ pub fn client_request(bytes: &[u8]) {
         Some(StreamKind::Hello) => assert_round_trip::<MAX_REQUEST_BYTES, Hello>(rest),
         Some(StreamKind::Unary) => assert_round_trip::<MAX_REQUEST_BYTES, Request>(rest),
         Some(StreamKind::Append | StreamKind::NumberedAppend) => groups(rest, 0),
-        Some(StreamKind::Subscribe) => assert_round_trip::<MAX_REQUEST_BYTES, SubscribeRequest>(rest),
+        Some(StreamKind::Subscribe) => assert_round_trip::<MAX_MESSAGE_BYTES, SubscribeRequest>(rest),
         Some(StreamKind::PutSnapshot) => blocks::<MAX_REQUEST_BYTES, PutRequest>(rest),
         Some(StreamKind::GetSnapshot) => assert_round_trip::<MAX_REQUEST_BYTES, GetRequest>(rest),
         Some(StreamKind::Backup) => assert_round_trip::<MAX_REQUEST_BYTES, BackupRequest>(rest),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use graven_protocol::{
     Action, CLOSE_BUSY, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, Hello, HelloReply, MAX_MESSAGE_BYTES,
-    OLDEST_VERSION, StreamKind, VERSION, Welcome, role_needed,
+    MAX_REQUEST_BYTES, OLDEST_VERSION, StreamKind, VERSION, Welcome, role_needed,
 };
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -15,6 +15,7 @@ use super::context::ServerContext;
 use super::flow_control::{RECEIVE_WINDOW_MIN, ReceiveWindow, SendWindow, WindowBudget};
 use super::in_process::Relay;
 use super::large_meta::ClientVersion;
+use super::message::read_message;
 use super::origin::Origin;
 use super::streams::{self, StreamContext};
 use super::violation::Violation;
@@ -177,7 +178,7 @@ async fn exchange_hellos<S: Service>(
     if streams::read_kind(&mut recv).await != Some(StreamKind::Hello as u8) {
         return Err(Violation::MissingHello);
     }
-    let hello = streams::read_message(&mut recv).await?.ok_or(Violation::HelloReset)?;
+    let hello = read_message(&mut recv, MAX_REQUEST_BYTES).await?.into_bytes()?.ok_or(Violation::HelloReset)?;
     let hello: Hello = streams::decode(&hello)?;
 
     let welcome = match welcome_for(context, node, &hello) {

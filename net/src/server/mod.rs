@@ -62,6 +62,7 @@ mod keys;
 mod large_meta;
 mod listener;
 mod local;
+mod message;
 mod origin;
 mod permit;
 mod snapshots;

@@ -1,8 +1,9 @@
 //! Dispatches the streams of a client connection: requests, appends, subscriptions, snapshots and
 //! backups.
 
-use graven_protocol::{Action, CLOSE_PROTOCOL, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, StreamKind, is_newer_request};
-use quinn::ReadError;
+use graven_protocol::{
+    Action, CLOSE_PROTOCOL, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, MAX_SUBSCRIBE_BYTES, StreamKind, is_newer_request,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -13,6 +14,7 @@ use super::context::{ServerContext, check_role};
 use super::flow_control::{LongPathWindow, SendWindow};
 use super::in_process::Relay;
 use super::large_meta::ClientVersion;
+use super::message::{Message, read_message};
 use super::violation::Violation;
 use super::{
     BackupRequest, Caller, ErrorCode, Failure, GetRequest, Request, Response, Service, SubscribeRequest, backup, call,
@@ -38,7 +40,7 @@ pub(super) async fn serve<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
     shared: &StreamContext,
-    send: quinn::SendStream,
+    mut send: quinn::SendStream,
     mut recv: quinn::RecvStream,
 ) -> Result<(), Violation> {
     let StreamContext { appends, reading, sending, .. } = shared;
@@ -56,19 +58,27 @@ pub(super) async fn serve<S: Service>(
         Some(StreamKind::Unary) => return serve_unary(context, caller, reading, send, recv).await,
         Some(StreamKind::Append) => return append::serve_checked(context, &caller, appends, send, recv).await,
         Some(StreamKind::Forward) => forward::relay(context, &caller, send, recv).await,
-        Some(StreamKind::Subscribe) => {
-            if let Some(bytes) = read_request(context, reading, recv).await? {
-                serve_subscription(context, caller, shared, decode(&bytes)?, send).await;
+        Some(StreamKind::Subscribe) => match read_request(context, reading, recv, MAX_SUBSCRIBE_BYTES).await? {
+            Message::Whole(bytes) => {
+                // bincode counts each offset at its width in memory, which the encoding may not reach.
+                let request = wire::decode::<{ size_of::<u64>() * MAX_SUBSCRIBE_BYTES }, _>(&bytes)?;
+                serve_subscription(context, caller, shared, request, send).await;
             }
-        }
+            Message::TooLarge(size) => {
+                if subscribe::fail(size.refusal(), &mut send).await.is_ok() {
+                    finish(&mut send).await;
+                }
+            }
+            Message::Reset => {}
+        },
         Some(StreamKind::PutSnapshot) => snapshots::put(context, caller, &appends.window, send, recv).await?,
         Some(StreamKind::GetSnapshot) => {
-            if let Some(bytes) = read_request(context, reading, recv).await? {
+            if let Some(bytes) = read_request(context, reading, recv, MAX_REQUEST_BYTES).await?.into_bytes()? {
                 serve_snapshot(context, caller, sending, decode(&bytes)?, send).await;
             }
         }
         Some(StreamKind::Backup) => {
-            if let Some(bytes) = read_request(context, reading, recv).await? {
+            if let Some(bytes) = read_request(context, reading, recv, MAX_REQUEST_BYTES).await?.into_bytes()? {
                 serve_backup(context, caller, shared, decode(&bytes)?, send).await;
             }
         }
@@ -91,7 +101,14 @@ pub(super) async fn serve_unary<S: Service>(
     mut send: quinn::SendStream,
     recv: quinn::RecvStream,
 ) -> Result<(), Violation> {
-    let Some(bytes) = read_request(context, reading, recv).await? else { return Ok(()) };
+    let bytes = match read_request(context, reading, recv, MAX_REQUEST_BYTES).await? {
+        Message::Whole(bytes) => bytes,
+        Message::TooLarge(size) => {
+            write_message(&mut send, &Response::Failed(size.refusal())).await;
+            return Ok(());
+        }
+        Message::Reset => return Ok(()),
+    };
     if is_newer_request(&bytes) {
         write_message(&mut send, &unknown_request()).await;
         return Ok(());
@@ -258,15 +275,16 @@ async fn serve_backup<S: Service>(
 }
 
 /// Reads the request of a stream, with a timeout. `reading` limits the concurrent reads on a
-/// connection. `None` if the client has reset the stream.
+/// connection.
 async fn read_request<S>(
     context: &ServerContext<S>,
     reading: &Semaphore,
     mut recv: quinn::RecvStream,
-) -> Result<Option<Vec<u8>>, Violation> {
+    max_bytes: usize,
+) -> Result<Message, Violation> {
     // Fails only if the semaphore is closed, which never happens.
     let _slot = reading.acquire().await;
-    let message = tokio::time::timeout(context.handshake_timeout, read_message(&mut recv)).await;
+    let message = tokio::time::timeout(context.handshake_timeout, read_message(&mut recv, max_bytes)).await;
     message.unwrap_or(Err(Violation::RequestTimeout(context.handshake_timeout)))
 }
 
@@ -276,24 +294,6 @@ pub(super) async fn read_kind(recv: &mut quinn::RecvStream) -> Option<u8> {
     let mut kind = [0];
     recv.read_exact(&mut kind).await.ok()?;
     Some(kind[0])
-}
-
-/// Reads the only message of a stream; `None` if the client has reset the stream.
-///
-/// The bytes are copied, so that an incomplete message does not keep whole packets in memory.
-pub(super) async fn read_message(recv: &mut quinn::RecvStream) -> Result<Option<Vec<u8>>, Violation> {
-    let mut bytes = Vec::new();
-    loop {
-        match recv.read_chunk(MAX_REQUEST_BYTES, true).await {
-            Ok(Some(chunk)) => bytes.extend_from_slice(&chunk.bytes),
-            Ok(None) => return Ok(Some(bytes)),
-            Err(ReadError::Reset(_)) => return Ok(None),
-            Err(cause) => return Err(cause.into()),
-        }
-        if bytes.len() > MAX_REQUEST_BYTES {
-            return Err(Violation::MessageTooLarge { max_bytes: MAX_REQUEST_BYTES });
-        }
-    }
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Violation> {

@@ -279,7 +279,7 @@ async fn incomplete_and_oversized_requests_end_the_connection() {
     for (case, kind, len) in [
         ("half a request", StreamKind::Unary, 100),
         ("half a subscription", StreamKind::Subscribe, MAX_REQUEST_BYTES - 1),
-        ("too long", StreamKind::Unary, MAX_REQUEST_BYTES + 1),
+        ("too long", StreamKind::Unary, graven_protocol::MAX_MESSAGE_BYTES + 1),
     ] {
         let connection = attacker.client(address).await.unwrap();
         let mut streams = Vec::new();

@@ -12,6 +12,7 @@ use graven_net::tls::{Access, Role};
 use graven_protocol::group_header::Fence;
 use graven_protocol::record_meta::limited_bytes;
 use graven_protocol::streams::{StreamHead, is_stream_name};
+use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
 use graven_protocol::transactions::{
     Appended, Committed, Line, PackedRecords, Retry, TRANSACTION_NAMES_MAX, Transact, TransactReply,
 };
@@ -109,6 +110,7 @@ impl Execute for Transact {
 /// tell. Also checks that the transaction does not name too many streams, keys and cursors.
 fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
     let mut names = HashSet::new();
+    let mut in_partitions = HashSet::new();
     for (number, line) in lines {
         let (name, allowed) = match line {
             Line::Stream { name, records, .. } => {
@@ -125,7 +127,13 @@ fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
         };
         allowed.map_err(|failure| failure.at_line(*number))?;
 
-        names.insert(name);
+        // A topic's cursor may move in all partitions, and still leave room for the outputs.
+        let is_in_partition = matches!(name, (Some(stream), Some(_)) if split_partition(stream).1 > 0);
+        if is_in_partition && (in_partitions.len() < PARTITIONS_MAX as usize || in_partitions.contains(&name)) {
+            in_partitions.insert(name);
+        } else {
+            names.insert(name);
+        }
         if names.len() > TRANSACTION_NAMES_MAX {
             let message = format!("a transaction names at most {TRANSACTION_NAMES_MAX} streams, keys and cursors");
             let failure = Failure::refused(ErrorCode::TooLarge, message).with("limit", TRANSACTION_NAMES_MAX as u64);
