@@ -4,7 +4,7 @@
 //! The constants stand in the order of the table in `docs/operate/upgrade.md`.
 
 /// The highest cluster feature level that this software supports.
-pub const FEATURE_LEVEL: u32 = 15;
+pub const FEATURE_LEVEL: u32 = 16;
 
 /// The lowest feature level at which the log may contain named snapshots and cursors.
 pub const NAMES_LEVEL: u32 = 2;
@@ -205,6 +205,11 @@ pub const MACHINE_LEVEL: u32 = 15;
 /// The lowest feature level at which a new stream stores when, and by which request, it was
 /// created.
 pub const STAMP_LEVEL: u32 = 15;
+
+/// The lowest feature level at which a trim stores the time of the last record that it deletes, and
+/// at which checkpoints list the recently dropped streams. Both tell whether a reader has lost
+/// records.
+pub const LOSSES_LEVEL: u32 = 16;
 
 #[cfg(test)]
 mod tests {

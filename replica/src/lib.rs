@@ -71,3 +71,4 @@ pub use offsets::{LogOffset, LogPosition, StreamOffset};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;
+pub use trims::losses::{LogTrim, Loss as TrimLoss};

@@ -12,6 +12,9 @@ pub(crate) struct Front {
     /// The append at `offset`, if the last search stopped there because its records are still
     /// needed. The log cannot be trimmed past it.
     pub(crate) append: Option<Append>,
+    /// The offset after the last record before `offset` that readers of the log can get. Those
+    /// between the two offsets belong to dropped streams.
+    pub(crate) visible_end: LogOffset,
 }
 
 #[derive(Debug, Clone)]

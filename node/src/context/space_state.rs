@@ -8,7 +8,7 @@ use graven_net::lock::lock;
 use graven_protocol::space::Hold;
 use graven_replica::features::retention::stop::RetentionStop;
 use graven_replica::space::Balance;
-use graven_replica::{LogOffset, Replica, View};
+use graven_replica::{LogOffset, Replica, TrimLoss, View};
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
@@ -27,6 +27,9 @@ pub(crate) struct SpaceState {
     pub(crate) is_short: Notify,
     /// See [`Replica::expired_before`].
     expired_before: AtomicU64,
+    /// The two fields of [`Replica::trim_loss`].
+    lost_before: AtomicU64,
+    lost_ms: AtomicU64,
 }
 
 impl SpaceState {
@@ -53,7 +56,11 @@ impl SpaceState {
         *lock(&self.largest_hold) = hold;
     }
 
-    pub(crate) fn publish_expiry(&self, replica: &Replica) {
+    /// Publishes what the readers of the log have lost. Must precede the publication of `view`.
+    pub(crate) fn publish_losses(&self, replica: &Replica, view: &View) {
+        let TrimLoss { end, last_ms } = replica.trim_loss(LogOffset(view.first_offset));
+        self.lost_ms.store(last_ms, Ordering::Release);
+        self.lost_before.store(end.0, Ordering::Release);
         self.expired_before.store(replica.expired_before().0, Ordering::Release);
     }
 
@@ -120,6 +127,17 @@ impl SpaceState {
 
     pub(crate) fn expired_before(&self) -> LogOffset {
         LogOffset(self.expired_before.load(Ordering::Acquire))
+    }
+
+    /// The offset after the last record that a trim or an expiry has taken from the log's readers.
+    /// Between it and the log's first offset, there were only records of dropped streams.
+    pub(crate) fn lost_before(&self) -> LogOffset {
+        LogOffset(self.lost_before.load(Ordering::Acquire)).max(self.expired_before())
+    }
+
+    /// At most the timestamp of that record; `None` if no trim has stored a time.
+    pub(crate) fn lost_ms(&self) -> Option<u64> {
+        Some(self.lost_ms.load(Ordering::Acquire)).filter(|ms| *ms > 0)
     }
 
     /// `view` as readers of the whole log see it: expired records count as trimmed.

@@ -12,7 +12,7 @@ use crate::context::NodeContext;
 use crate::context::tails::copy_of;
 use crate::requests::ask::retry_while_leaderless;
 use crate::service::read::client_feed::{ClientFeed, OwnFeed};
-use crate::service::read::positions::lost_in_log;
+use crate::service::read::positions::{lost_in_log, lost_in_log_since};
 use crate::service::read::subscriptions::{Expired, MISSING_OFFSET, NodeFeed, start_in_log, start_offset};
 
 /// A stream of committed records from a node in this process; see `Node::subscribe`.
@@ -33,7 +33,11 @@ impl LocalStream {
     pub(super) async fn open(context: &Arc<NodeContext>, start: Start) -> Result<LocalStream, NodeError> {
         let resolve = || async {
             let from = start_offset(context, start_in_log(&start)?, Expired::AreTrimmed).await?;
-            let lost = if matches!(start, Start::Offset(_)) { lost_in_log(context, from) } else { None };
+            let lost = match start {
+                Start::Offset(_) => lost_in_log(context, from),
+                Start::Time(ms) => lost_in_log_since(context, ms, from).await?,
+                _ => None,
+            };
             lost.map_or(Ok(from), Err)
         };
         let from = retry_while_leaderless(&context.log, resolve).await?;

@@ -5,10 +5,11 @@
 //! free space.
 //!
 //! An entry's body has 16 bytes, little-endian: version 1 (`u32`), zero (`u32`), new first offset
-//! (`u64`).
+//! (`u64`). A [`Loss`](super::losses::Loss) may follow.
 
 use graven_frame::{Frame, Kind};
 
+use super::losses::decode_offset;
 use crate::codec::Fields;
 use crate::codec::TableError::{self, Invalid};
 use crate::features::list::Tables;
@@ -34,10 +35,7 @@ impl Table for Trims {
     }
 
     fn command(frame: &Frame) -> Option<LogOffset> {
-        let body = frame.body().concat();
-        let (head, offset) = body.split_at_checked(8)?;
-        let offset = offset.try_into().map(u64::from_le_bytes).map(LogOffset).ok();
-        offset.filter(|_| head[..] == tags::TRIM[..])
+        decode_offset(&frame.body().concat(), tags::TRIM)
     }
 
     fn apply(&mut self, first_offset: &LogOffset) {
@@ -53,11 +51,6 @@ impl Table for Trims {
     }
 }
 
-/// Body of an entry that trims all records before the offset `before`.
-pub(crate) fn encode_trim(before: LogOffset) -> Vec<u8> {
-    [tags::TRIM, before.0.to_le_bytes()].concat()
-}
-
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, HeaderSpec};
@@ -65,6 +58,10 @@ mod tests {
 
     use super::*;
     use crate::tables::table::{LogTable, Replicated};
+
+    fn encode_trim(before: LogOffset) -> Vec<u8> {
+        [tags::TRIM, before.0.to_le_bytes()].concat()
+    }
 
     fn trim(index: u64, body: Vec<u8>) -> Frame {
         let spec =

@@ -76,7 +76,7 @@ impl Cluster {
             80..120 => StreamRequest::Change(StreamCommand::Touch(id)),
             120..160 => {
                 let before = StreamOffset(self.rng.below(stream.info.next_offset + 2));
-                StreamRequest::Change(StreamCommand::Trim { id, before })
+                StreamRequest::Change(StreamCommand::Trim { id, before, last_ms: None })
             }
             160..200 => {
                 let StreamRetention { keep, keep_bytes } = self.some_retention();

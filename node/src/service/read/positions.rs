@@ -5,8 +5,11 @@
 //! source's own records matter. A reader may resume after a record that is gone, as long as no
 //! later record of the source is gone.
 //!
-//! A Kafka fetch opens no subscription, so it calls the check for streams, [`lost_in_stream`],
-//! directly.
+//! A read from a time has lost records if the last record that a trim has deleted is from that time
+//! or later. Trims store that record's time as best effort. The time of a trim of the log counts
+//! only for readers of the log, because that record may belong to any stream.
+//!
+//! A Kafka fetch and the start of a cursor open no subscription, so they call the checks directly.
 
 use std::sync::Arc;
 
@@ -15,6 +18,7 @@ use graven_frame::Header;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
 use graven_protocol::positions::{CheckPosition, ReadSource};
 use graven_protocol::streams::{StreamInfo, StreamStart};
+use graven_replica::features::streams::table::Stream;
 use graven_replica::workers::streams::set::Loss;
 use graven_replica::{LogOffset, StreamOffset};
 
@@ -26,6 +30,8 @@ use crate::requests::refused::Refused;
 use crate::service::Admitted;
 use crate::service::operations::execute::Execute;
 use crate::service::streams::{feed, set_feed};
+
+const TRIMMED_SINCE: &str = "records from that time or later were trimmed";
 
 /// Where a read begins.
 #[derive(Debug, Clone, Copy)]
@@ -115,6 +121,7 @@ enum Verdict {
 
 /// Opens a read of `source` at `position`. Ignores the start in `request`. If `request` sets
 /// `skip_trimmed` or `resume`, trimmed records are no error: the feed's first items report them.
+/// No item can report a trim after a start time, so only `skip_trimmed` permits that.
 ///
 /// # Errors
 /// `trimmed` or `conflict` as [`judge`] decides; `out_of_range`; `not_found`; `forbidden`.
@@ -131,6 +138,13 @@ pub(crate) fn open<'a>(
             (Err(failure), ReadPosition::After(id)) if failure.code == ErrorCode::OutOfRange => return Err(id.gone()),
             (opened, _) => opened?,
         };
+
+        if let ReadPosition::At(StreamStart::Time(ms)) = position
+            && !request.skip_trimmed
+            && let Some(failure) = lost_since(context, ms, &mut opened).await?
+        {
+            return Err(failure);
+        }
 
         let may_skip = request.skip_trimmed || request.resume;
         if may_skip && matches!(position, ReadPosition::At(_)) {
@@ -169,10 +183,67 @@ async fn judge(read: &Read<'_>, position: ReadPosition, opened: &mut Opened<Clie
     Ok(lost.map_or(Verdict::Whole, Verdict::Lost))
 }
 
-/// The failure for a reader of the whole log, if the record at `from` is trimmed or has expired.
+/// The failure for the read `opened`, which begins at the time `ms`, if a trim has deleted records
+/// of its source from that time or later.
+async fn lost_since(
+    context: &NodeContext,
+    ms: u64,
+    opened: &mut Opened<ClientFeed>,
+) -> Result<Option<Failure>, Failure> {
+    let from = opened.from;
+    Ok(match opened.feed.own() {
+        OwnFeed::Log(_) => lost_in_log_since(context, ms, LogOffset(from)).await?,
+        OwnFeed::Stream(feed) => feed.state().and_then(|stream| lost_in_stream_since(&stream, ms, StreamOffset(from))),
+        OwnFeed::Set(feed) => lost_in_set_since(&feed.last_trimmed, ms),
+    })
+}
+
+/// The failure for a reader of the whole log, if it has lost a record at or after `from` to a trim
+/// or an expiry.
 pub(crate) fn lost_in_log(context: &NodeContext, from: LogOffset) -> Option<Failure> {
-    let first = LogOffset(context.storage.space.unexpired(*context.log.view.borrow()).first_offset);
-    (from < first).then(|| trimmed(format!("offset {from} was trimmed; the first record is at {first}"), first.0))
+    let first = first_in_log(context);
+    let is_lost = from < first.min(context.storage.space.lost_before());
+    is_lost.then(|| trimmed(format!("offset {from} was trimmed; the first record is at {first}"), first.0))
+}
+
+/// The failure for a reader of the whole log, if it has lost a record from the time `ms` on. `from`
+/// is the first remaining record from that time on.
+pub(crate) async fn lost_in_log_since(
+    context: &NodeContext,
+    ms: u64,
+    from: LogOffset,
+) -> Result<Option<Failure>, Failure> {
+    let first = first_in_log(context);
+    let storage = &context.storage;
+    let Some(lost_ms) = storage.space.lost_ms().filter(|_| from <= first) else { return Ok(None) };
+
+    // Retention stores only a lower bound if it trims between two of its waypoints. Such a trim
+    // usually ends within a segment, so the last trimmed record is still on the disk.
+    let view = *context.log.view.borrow();
+    let is_lost = lost_ms >= ms
+        || subscriptions::offset_of_time(storage, &view, ms)
+            .await?
+            .is_some_and(|found| found < storage.space.lost_before());
+    Ok(is_lost.then(|| trimmed(format!("{TRIMMED_SINCE}; the first record is at offset {first}"), first.0)))
+}
+
+fn first_in_log(context: &NodeContext) -> LogOffset {
+    LogOffset(context.storage.space.unexpired(*context.log.view.borrow()).first_offset)
+}
+
+/// The failure for a reader or a cursor of `stream`, if a trim of the stream has deleted a record
+/// from the time `ms` on. `from` is the first remaining record from that time on.
+pub(crate) fn lost_in_stream_since(stream: &Stream, ms: u64, from: StreamOffset) -> Option<Failure> {
+    let first = stream.first_offset().max(from);
+    let message = || format!("{TRIMMED_SINCE}; the stream {:?} begins at offset {first}", stream.info.name);
+    (stream.trimmed_ms()? >= ms).then(|| trimmed(message(), first.0))
+}
+
+/// Like [`lost_in_stream_since`], for the streams of a topic or a prefix.
+pub(crate) fn lost_in_set_since<'a>(streams: impl IntoIterator<Item = &'a Arc<Stream>>, ms: u64) -> Option<Failure> {
+    streams.into_iter().find_map(|stream| {
+        Some(lost_in_stream_since(stream, ms, StreamOffset::ZERO)?.with("stream", stream.info.name.as_str()))
+    })
 }
 
 /// Returns a `trimmed` error if a reader's offset `from` is before `begins`, the first offset that

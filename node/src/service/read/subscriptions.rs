@@ -178,13 +178,19 @@ pub(crate) async fn start_offset(
         StreamStart::Last(count) => last_records::find(context, first_offset..end, count).await?,
         StreamStart::Offset(offset) => LogOffset(offset),
         StreamStart::Time(ms) => {
-            let reader = storage.records.clone();
-            let find = move || Waiter::Opening.run(|| reader.offset_of_time(ms, Index(view.readable_index)));
-            let found = with_permit(&storage.disk_reads.old, find);
-            let found = found.await?.map_err(|cause| read_failure(&storage.damage_reports, &cause))?;
+            let found = offset_of_time(storage, &view, ms).await?;
             found.map_or(LogOffset(view.next_offset), |offset| offset.max(first_offset))
         }
     })
+}
+
+/// The offset of the first record from the time `ms` on that this node's files have. That may be a
+/// trimmed record.
+pub(super) async fn offset_of_time(storage: &Storage, view: &View, ms: u64) -> Result<Option<LogOffset>, Failure> {
+    let reader = storage.records.clone();
+    let last_index = Index(view.readable_index);
+    let find = move || Waiter::Opening.run(|| reader.offset_of_time(ms, last_index));
+    with_permit(&storage.disk_reads.old, find).await?.map_err(|cause| read_failure(&storage.damage_reports, &cause))
 }
 
 /// The name of a detail in a `Failure`. Its value is the offset of a record that this node lacks.
@@ -415,7 +421,7 @@ impl Feed for NodeFeed {
     }
 
     fn is_gap(&self, from: u64) -> bool {
-        LogOffset(from) >= self.log.reader.first_offset().max(self.log.space.expired_before())
+        LogOffset(from) >= self.log.space.lost_before()
     }
 }
 

@@ -7,4 +7,5 @@ pub(crate) mod backup_objects;
 pub(crate) mod bucket;
 pub(crate) mod snapshots;
 pub(crate) mod space;
+pub(crate) mod trim_times;
 pub(crate) mod trims;

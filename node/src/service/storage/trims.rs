@@ -9,6 +9,7 @@ use graven_replica::features::retention::kept::FirstKept;
 use graven_replica::features::streams::trim::DueStreams;
 use graven_replica::{Answer, LogOffset};
 
+use super::trim_times::timed_trim;
 use crate::context::NodeContext;
 use crate::disk::calls::{Waiter, with_permit};
 use crate::requests::ask::{ask, read_index};
@@ -18,7 +19,8 @@ use crate::service::operations::execute::{Change, Execute, Target};
 /// Trims the log up to `before`, unless a stream keeps an earlier record by its own retention.
 pub(crate) async fn trim(context: &NodeContext, before: LogOffset) -> Result<Answer, Refused> {
     let read = first_kept(context, before).await?;
-    ask(&context.log, move |replica, now, request| replica.trim_unless_kept(now, request, before, &read)).await
+    let trim = timed_trim(&context.log, &context.storage, before).await;
+    ask(&context.log, move |replica, now, request| replica.trim_unless_kept(now, request, trim, &read)).await
 }
 
 /// Reads where the records begin that streams keep, for the streams that may keep one before
@@ -47,8 +49,8 @@ impl Execute for ForceTrim {
     }
 
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<u64, Refused> {
-        let before = LogOffset(self.before);
-        match ask(&context.log, move |replica, now, request| replica.trim(now, request, before)).await? {
+        let trim = timed_trim(&context.log, &context.storage, LogOffset(self.before)).await;
+        match ask(&context.log, move |replica, now, request| replica.trim(now, request, trim)).await? {
             Answer::Trimmed { first_offset } => Ok(first_offset.0),
             other => Err(Failure::unexpected(&other).into()),
         }

@@ -169,6 +169,11 @@ impl StreamFeed {
         self.followed.stream.borrow().as_ref().map_or(1, |stream| stream.partitions())
     }
 
+    /// The stream's committed state; `None` if the stream was dropped.
+    pub(crate) fn state(&self) -> Option<Arc<Stream>> {
+        self.followed.stream.borrow().clone()
+    }
+
     /// Whether compaction has ever been enabled for the stream, so that its offsets may have gaps.
     pub fn may_have_gaps(&self) -> bool {
         self.followed.stream.borrow().as_ref().is_some_and(|stream| stream.may_have_gaps())

@@ -29,6 +29,7 @@ use super::access::audit::describe_retention;
 use super::access::reach::{Reach, check_stream, check_stream_id, find_stream};
 use super::access::rights::check_create;
 use super::operations::execute::{Change, Execute, Target};
+use super::storage::trim_times::last_in_stream;
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::requests::ask::{check_level, inspect, inspect_linearizable, page_of, read_index, submit};
 use crate::requests::refused::Refused;
@@ -141,7 +142,8 @@ impl Execute for TrimStream {
         let TrimStream { id, before } = self;
         let before = StreamOffset(before);
         check_stream_id(&context.log, caller, id, Access::Write).await?;
-        submit(&context.log, caller, StreamCommand::Trim { id, before }).await?;
+        let last_ms = last_in_stream(&context.log, &context.storage, id, before).await;
+        submit(&context.log, caller, StreamCommand::Trim { id, before, last_ms }).await?;
         let first =
             inspect(&context.log, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
         // The trim is committed, so report success even if the lookup of the new first offset

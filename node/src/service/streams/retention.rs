@@ -20,7 +20,7 @@ use graven_raft::Role;
 use graven_replica::features::reports::view::TableView;
 use graven_replica::features::streams::table::{StreamCommand, stream_of};
 use graven_replica::features::streams::trim::{DueStreams, STREAMS_AT_ONCE};
-use graven_replica::{LogOffset, StreamOffset, View};
+use graven_replica::{LogOffset, LogTrim, StreamOffset, TrimLoss, View};
 use tracing::debug;
 
 use super::feed::unread;
@@ -31,6 +31,7 @@ use crate::disk::calls::{Waiter, with_permit};
 use crate::requests::ask::{ask, report};
 use crate::service::access::audit::record_retention;
 use crate::service::read::subscriptions::NodeFeed;
+use crate::service::storage::trim_times::timed_trim;
 
 /// Pause between two rounds of trimming. Every second round tries to trim the log itself. A round
 /// that does not trim the log trims streams instead.
@@ -125,11 +126,11 @@ async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState
     let first_offset = LogOffset(view.first_offset);
     let mut front = stored(streams).clone();
     if front.offset < first_offset {
-        front = Front { offset: first_offset, append: None };
+        front = Front { offset: first_offset, append: None, visible_end: first_offset };
     }
 
     let searched = advance(log, storage, &mut front, LogOffset(view.next_offset)).await;
-    let found = front.offset;
+    let Front { offset: found, visible_end, .. } = front;
     *stored(streams) = front;
     searched?;
     if found <= first_offset {
@@ -138,7 +139,10 @@ async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState
 
     let before = report(log, |tables| tables.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
     if before > first_offset {
-        ask(log, move |replica, now, request| replica.trim(now, request, before)).await?;
+        let end = visible_end.clamp(first_offset, before);
+        let loss =
+            if end > first_offset { timed_trim(log, storage, end).await.loss } else { TrimLoss { end, last_ms: 0 } };
+        ask(log, move |replica, now, request| replica.trim(now, request, LogTrim { before, loss })).await?;
         debug!("trimmed the log before offset {before}: no stream needs those records");
     }
     Ok(before > first_offset)
@@ -172,10 +176,24 @@ async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end:
         };
 
         let (appends, next) = appends_in(&frames, front.offset)?;
-        let append = report(log, move |tables| first_needed(tables, appends)).await?;
-        *front = Front { offset: append.as_ref().map_or(next, |append| append.offset.max(front.offset)), append };
+        let passed = front.clone();
+        *front = report(log, move |tables| pass_dead(tables, &passed, appends, next)).await?;
     }
     Ok(())
+}
+
+/// Moves `front` past the dead records among `appends`, which end at the offset `next`.
+fn pass_dead(tables: &TableView, front: &Front, appends: Vec<Append>, next: LogOffset) -> Front {
+    let visible_end = |append: &Append| {
+        let (_, offsets) = append.stream.as_ref().filter(|(id, _)| !tables.streams().is_dropped(*id))?;
+        Some(append.offset + offsets.end.since(offsets.start))
+    };
+    let visible_ends: Vec<LogOffset> = appends.iter().filter_map(visible_end).collect();
+
+    let append = first_needed(tables, appends);
+    let offset = append.as_ref().map_or(next, |append| append.offset.max(front.offset));
+    let visible_end = visible_ends.into_iter().rfind(|end| *end <= offset).unwrap_or(front.visible_end);
+    Front { offset, append, visible_end }
 }
 
 /// Lists the appends in `frames` that have records at log offset `from` or later. Also returns the

@@ -74,6 +74,8 @@ pub struct SetFeed {
     has_sent_caught_up: bool,
     /// The name of the stream to which the last [`FeedItem::Trimmed`] referred.
     pub(crate) trimmed: Option<String>,
+    /// The stream whose last trimmed record was the newest, when the subscription began.
+    pub(crate) last_trimmed: Option<Arc<Stream>>,
     charge: Option<BudgetCharge>,
     archive: ArchiveWatch,
 }
@@ -173,6 +175,13 @@ fn partitions_of(streams: &[Joined]) -> u32 {
     streams.first().map_or(0, |topic| topic.stream.partitions())
 }
 
+/// Of the streams that have trimmed records which the subscription covers, the one whose last
+/// trimmed record is the newest.
+fn last_trimmed(streams: &[Joined]) -> Option<Arc<Stream>> {
+    let trimmed = streams.iter().filter(|joined| joined.stream.first_offset() > joined.min_offset);
+    trimmed.map(|joined| &joined.stream).max_by_key(|stream| stream.trimmed_ms()).cloned()
+}
+
 fn topic_gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the topic no longer exists")
 }
@@ -237,6 +246,7 @@ pub(crate) fn open<'a>(
             until: request.until.map_or(LogOffset::MAX, LogOffset),
             has_sent_caught_up: false,
             trimmed: None,
+            last_trimmed: last_trimmed(&streams),
             charge: None,
             archive: ArchiveWatch::new(context),
         };

@@ -33,6 +33,7 @@ use tokio::time::{Instant, timeout_at};
 use self::reads::{Records, read, size};
 use super::access::reach::Reach;
 use super::operations::execute::{Change, Execute, Target};
+use super::read::positions::lost_in_stream_since;
 use super::streams::feed::{follow, unread};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk::calls::with_permit;
@@ -114,7 +115,7 @@ pub(super) async fn change(
 }
 
 /// Converts `start` to an offset in the named stream. Linearizable: it sees all acknowledged
-/// appends.
+/// appends. Fails with `trimmed` for a time from which on records were trimmed.
 async fn resolve(
     context: &NodeContext,
     caller: &Caller,
@@ -129,11 +130,35 @@ async fn resolve(
     let stream = named(&context.log, caller, name, Access::Read).await?;
     let reader = context.storage.records.clone();
     let first = LogOffset(context.log.view.borrow().first_offset);
-    let found =
-        with_permit(&context.storage.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start))
-            .await?;
+    let searched = Arc::clone(&stream);
+    let search = move || StreamCursor::open(&reader, &searched, first, start);
+    let found = with_permit(&context.storage.disk_reads.old, search).await?;
     let (_, offset) = found.map_err(|error| unread(&context.storage, &error))?;
-    Ok(offset)
+
+    match start {
+        StreamStart::Time(ms) => lost_in_stream_since(&stream, ms, offset).map_or(Ok(offset), Err),
+        _ => Ok(offset),
+    }
+}
+
+/// The offset at which to create `cursor`. A trimmed `start` does not matter if the cursor exists.
+async fn resolve_new(
+    context: &NodeContext,
+    caller: &Caller,
+    stream: &Stream,
+    cursor: &CursorName,
+    start: StreamStart,
+) -> Result<StreamOffset, Failure> {
+    check_not_future(start)?;
+    match resolve(context, caller, &cursor.stream, start).await {
+        Err(failure) if failure.code == ErrorCode::Trimmed => {
+            let key = (stream.info.id, cursor.name.clone());
+            let exists = inspect(&context.log, move |replica| replica.stream_cursors().get(&key).is_some()).await?;
+            // If the cursor is dropped meanwhile, the new one's reader meets the trim at offset 0.
+            if exists { Ok(StreamOffset::ZERO) } else { Err(failure) }
+        }
+        resolved => resolved,
+    }
 }
 
 /// Refuses to begin a cursor in the future, because its reader would get the records before then.
@@ -191,8 +216,7 @@ async fn move_cursor(
     let cursor = request.cursor();
     let wanted = match *request {
         MoveCursor::Create { start, .. } => {
-            check_not_future(start)?;
-            CursorChange::Create(resolve(context, caller, &cursor.stream, start).await?)
+            CursorChange::Create(resolve_new(context, caller, stream, cursor, start).await?)
         }
         // Moving a cursor past records that workers have not finished discards that work. Only
         // an admin may do so, and only without an `expected` offset. A reader such as

@@ -28,6 +28,7 @@ use crate::requests::ask::{inspect, inspect_linearizable, read_index, submit};
 use crate::requests::refused::Refused;
 use crate::service::Admitted;
 use crate::service::operations::execute::{Change, Execute, Target};
+use crate::service::read::positions::lost_in_set_since;
 
 /// The number of partitions of `topic` in which `scope` permits the cursor `name`: all
 /// (`u32::MAX`), or only the first (1). The cursor must already be permitted in partition 0.
@@ -173,6 +174,12 @@ impl TopicCursor<'_> {
         let id = self.key.0;
         let list = move |replica: &Replica| partitions_of(replica.streams(), id).into_iter().cloned().collect();
         let partitions: Vec<Arc<Stream>> = inspect_linearizable(&self.context.log, list).await?;
+
+        if let StreamStart::Time(ms) = start
+            && let Some(failure) = lost_in_set_since(&partitions, ms)
+        {
+            return Err(failure);
+        }
 
         let mut offsets = resolve(self.context, &partitions, start).await?;
         if let StreamStart::Offset(from @ 1..) = start {

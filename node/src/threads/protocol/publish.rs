@@ -166,9 +166,9 @@ impl Protocol {
 
         let publisher = &mut self.channels.publisher;
         publisher.publish_names(&self.replica);
-        self.space.publish_expiry(&self.replica);
 
         let view = self.replica.view();
+        self.space.publish_losses(&self.replica, &view);
         publisher.publish_view(view);
         publisher.publish_leader(&self.replica, &view, &self.metrics.leader_changes);
     }

@@ -16,6 +16,7 @@ use crate::features::work::table::StreamCursors;
 use crate::histories::Histories;
 use crate::membership::machine::MachineRecord;
 use crate::tables::table::{LogTable, Replicated};
+use crate::trims::losses::TrimLosses;
 use crate::trims::table::Trims;
 
 #[derive(Debug, Default)]
@@ -36,11 +37,12 @@ pub(crate) struct Tables {
     pub(crate) expiry: Replicated<Expiry>,
     pub(crate) outages: Replicated<Outages>,
     pub(crate) machine: Replicated<MachineRecord>,
+    pub(crate) trim_losses: Replicated<TrimLosses>,
 }
 
 impl Tables {
     /// All tables, in the order of their sections in a checkpoint.
-    pub(crate) fn all(&self) -> [&dyn LogTable; 16] {
+    pub(crate) fn all(&self) -> [&dyn LogTable; 17] {
         [
             &self.trims,
             &self.cursors,
@@ -58,10 +60,11 @@ impl Tables {
             &self.expiry,
             &self.outages,
             &self.machine,
+            &self.trim_losses,
         ]
     }
 
-    pub(crate) fn all_mut(&mut self) -> [&mut dyn LogTable; 16] {
+    pub(crate) fn all_mut(&mut self) -> [&mut dyn LogTable; 17] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -79,6 +82,7 @@ impl Tables {
             &mut self.expiry,
             &mut self.outages,
             &mut self.machine,
+            &mut self.trim_losses,
         ]
     }
 
@@ -101,6 +105,7 @@ impl Tables {
             expiry: self.expiry.share(),
             outages: self.outages.share(),
             machine: self.machine.share(),
+            trim_losses: self.trim_losses.share(),
         }
     }
 }
@@ -133,7 +138,7 @@ mod tests {
         // Bytes that each stream takes in a checkpoint but that do not count towards the stream
         // table's size limit: its owner, stamp, highest timestamp, compaction state, trim state and
         // skip list.
-        let uncounted = 4 + 9 + 17 + 16 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
+        let uncounted = 4 + 9 + 17 + 17 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
         let largest = [
             sessions::SHARED_SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
             idempotency_keys::KEYS_MAX * (16 + 5 * VARINT),
@@ -150,6 +155,7 @@ mod tests {
             size_of::<Expiry>(),
             OUTAGES_BYTES_MAX,
             size_of::<MachineRecord>(),
+            size_of::<TrimLosses>(),
             // Add `OPEN_BYTES_MAX`, because open transactions can push the cursor table beyond its
             // limit: their consumer offsets become cursors on commit, even if that table is full.
             IDS_BYTES_MAX + OPEN_BYTES_MAX,

@@ -10,7 +10,7 @@
 //! - expired records that belong to no stream count as dead, so the archive frees their space.
 //!
 //! The entry has the kind `Trim`. Its body has 16 bytes, little-endian: 1 (`u32`), 1 (`u32`), and
-//! the first offset that has not expired (`u64`).
+//! the first offset that has not expired (`u64`). A [`Loss`](crate::trims::losses::Loss) may follow.
 
 use graven_frame::{Frame, Kind};
 
@@ -20,6 +20,7 @@ use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::tables::table::Table;
 use crate::tables::tags;
+use crate::trims::losses::decode_offset;
 
 /// A replicated table with one value: the first log offset that has not expired under the log's
 /// retention.
@@ -39,7 +40,7 @@ impl Table for Expiry {
     }
 
     fn command(frame: &Frame) -> Option<LogOffset> {
-        frame.body().concat().strip_prefix(&tags::EXPIRY)?.try_into().map(u64::from_le_bytes).map(LogOffset).ok()
+        decode_offset(&frame.body().concat(), tags::EXPIRY)
     }
 
     fn apply(&mut self, before: &LogOffset) {
@@ -69,8 +70,4 @@ impl Replica {
 
 pub(crate) fn is_expiry(body: &[u8]) -> bool {
     body.starts_with(&tags::EXPIRY)
-}
-
-pub(crate) fn encode_expiry(before: LogOffset) -> Vec<u8> {
-    [tags::EXPIRY, before.0.to_le_bytes()].concat()
 }

@@ -1,10 +1,10 @@
 //! Trims the log past records that were lost in a restore or a disaster recovery.
 
-use graven_frame::Kind;
-
 use crate::context::{Context, ControlEntry};
 use crate::features::list::Tables;
 use crate::offsets::LogOffset;
+use crate::tables::tags;
+use crate::trims::losses::LogTrim;
 
 impl Tables {
     /// Builds an entry that trims the log up to offset `log_begins`, if the records before that
@@ -15,6 +15,6 @@ impl Tables {
         let list = self.archive.latest().list();
         let is_lost = self.trims.latest().first_offset.max(list.front()) < log_begins && list.files.is_empty();
         (is_lost && ctx.not_serving().is_none() && ctx.knows_its_term())
-            .then(|| ControlEntry::new(Kind::RESERVE_COMMAND, crate::trims::table::encode_trim(log_begins)))
+            .then(|| LogTrim::from(log_begins).entry(tags::TRIM, ctx))
     }
 }

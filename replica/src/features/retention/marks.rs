@@ -23,13 +23,14 @@
 
 use std::collections::VecDeque;
 
-use graven_frame::{Frame, Kind};
+use graven_frame::Frame;
 use graven_protocol::levels::{ARCHIVE_LEVEL, NAMES_LEVEL};
 use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Index, Tick};
 use graven_wal::{FreeSpace, Waypoint};
 
 use super::pause::Pause;
+use super::record_times::RecordTimes;
 use super::stop::{RetentionStop, reach};
 use super::survey::{Excess, SizeSurvey};
 use crate::background::Deferred;
@@ -39,12 +40,12 @@ use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
 use crate::features::archive::table::{ArchiveFile, FileClass, FileList};
 use crate::features::list::Tables;
-use crate::features::retention::expiry::encode_expiry;
 use crate::log_view::{LogView, Mark};
 use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::replicate::follower_report::FollowerReports;
-use crate::trims::table::encode_trim;
+use crate::tables::tags;
+use crate::trims::losses::LogTrim;
 
 /// Maximum number of waypoints, the sampled log positions at which retention may trim. The limit is
 /// four times the usual number, to allow for a log that cannot be trimmed for a while. This many
@@ -78,6 +79,7 @@ pub(crate) struct RetentionMarks {
     places: VecDeque<Waypoint>,
     /// The position after the last entry that is committed and durable here.
     end: Waypoint,
+    times: RecordTimes,
     /// Whether a possible trim position was added since the last check for a trim.
     has_news: bool,
     looked: Option<Tick>,
@@ -117,6 +119,7 @@ impl RetentionMarks {
             retention,
             places: VecDeque::new(),
             end,
+            times: RecordTimes::default(),
             has_news: true,
             looked: None,
             paused_until: None,
@@ -160,6 +163,9 @@ impl RetentionMarks {
         }
 
         let Mark { index, next_offset, timestamp_ms, .. } = mark;
+        if next_offset.0 > self.end.next_offset {
+            self.times.on_records(LogOffset(self.end.next_offset), timestamp_ms);
+        }
         self.end = Waypoint { index: index.0, next_offset: next_offset.0, bytes: self.end.bytes + bytes, timestamp_ms };
         if self.end.bytes - self.places.back().map_or(0, |last| last.bytes) >= self.step_bytes() {
             self.remember(self.end);
@@ -180,6 +186,7 @@ impl RetentionMarks {
             });
         }
         self.places.push_back(place);
+        self.times.on_waypoint(LogOffset(place.next_offset), place.timestamp_ms);
         self.has_news = true;
     }
 
@@ -196,6 +203,7 @@ impl RetentionMarks {
     }
 
     fn forget_before(&mut self, first_offset: LogOffset) {
+        self.times.forget_before(first_offset);
         while self.places.front().is_some_and(|place| LogOffset(place.next_offset) <= first_offset) {
             self.places.pop_front();
         }
@@ -315,10 +323,10 @@ impl RetentionMarks {
 
         let before = reach(tables, by_size.max(by_age)).before;
         let trim_before = before.min(tables.streams.first_kept().unwrap_or(LogOffset::MAX));
-        let body = if trim_before > trimmed {
-            encode_trim(trim_before)
+        let entry = if trim_before > trimmed {
+            self.timed_trim(archive, trim_before).entry(tags::TRIM, ctx)
         } else if before > first && ctx.feature_level() >= SPACE_LEVEL {
-            encode_expiry(before)
+            self.timed_trim(archive, before).entry(tags::EXPIRY, ctx)
         } else {
             return None;
         };
@@ -326,7 +334,17 @@ impl RetentionMarks {
         if aged.is_some_and(|trim| trim.is_capped) {
             self.paused_until = Some(now.tick.after(self.pause_us()));
         }
-        Some(ControlEntry::new(Kind::RESERVE_COMMAND, body))
+        Some(entry)
+    }
+
+    /// A trim up to `before`, with the latest time that its last record is known to have.
+    fn timed_trim(&self, archive: &FileList, before: LogOffset) -> LogTrim {
+        let last_in = |class| {
+            let files = archive.files_of(class);
+            files[..files.partition_point(|file| file.next_offset() <= before)].last().map(|file| file.last_ms)
+        };
+        let archived_ms = last_in(FileClass::Main).max(last_in(FileClass::Compacted));
+        LogTrim::new(before, self.times.last_before(before).max(archived_ms))
     }
 
     /// The result of the last `SizeSurvey`, unless it is from an earlier term. The measurement

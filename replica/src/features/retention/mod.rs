@@ -8,6 +8,7 @@ pub mod kept;
 mod lost;
 pub mod marks;
 pub mod pause;
+mod record_times;
 mod requests;
 pub mod stop;
 pub mod survey;

@@ -3,14 +3,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use graven_frame::Kind;
 use graven_protocol::levels::OUTAGE_LEVEL;
 
 use super::kept::{FirstKept, kept_refusal};
 use super::pause::Pause;
 use crate::background::Outcome;
 use crate::clock::trim_time;
-use crate::context::ControlEntry;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::features::idle_time::parts::Outages;
 use crate::features::list::Tables;
@@ -22,27 +20,29 @@ use crate::features::streams::trim::{DueStreams, STREAMS_AT_ONCE, has_expired};
 use crate::features::work::slowest::Slowest;
 use crate::offsets::LogOffset;
 use crate::replica::Replica;
-use crate::trims::table::encode_trim;
+use crate::tables::tags;
+use crate::trims::losses::LogTrim;
 
 impl Replica {
-    /// Requests to trim all records before offset `before`. The answer contains the log's new first
+    /// Requests to trim all records before an offset. The answer contains the log's new first
     /// offset, and is sent when the trim is committed.
-    pub fn trim(&mut self, now: Now, request: RequestId, before: LogOffset) {
-        self.trim_unless(now, request, before, None);
+    pub fn trim(&mut self, now: Now, request: RequestId, trim: impl Into<LogTrim>) {
+        self.trim_unless(now, request, trim.into(), None);
     }
 
     /// Like [`Replica::trim`], but refuses to delete records that a stream keeps by its own
     /// retention. `read` comes from the answer of [`Replica::streams_keeping`].
-    pub fn trim_unless_kept(&mut self, now: Now, request: RequestId, before: LogOffset, read: &FirstKept) {
-        self.trim_unless(now, request, before, kept_refusal(&self.tables.streams, before, read));
+    pub fn trim_unless_kept(&mut self, now: Now, request: RequestId, trim: LogTrim, read: &FirstKept) {
+        self.trim_unless(now, request, trim, kept_refusal(&self.tables.streams, trim.before, read));
     }
 
     /// `refusal` applies if no reason comes first that a forced trim would meet too.
-    fn trim_unless(&mut self, now: Now, request: RequestId, before: LogOffset, refusal: Option<Rejection>) {
+    fn trim_unless(&mut self, now: Now, request: RequestId, trim: LogTrim, refusal: Option<Rejection>) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));
         }
 
+        let before = trim.before;
         let next_offset = self.ctx.log.last().next_offset;
         let first_offset = self.tables.trims.latest().first_offset;
         if before > next_offset {
@@ -56,7 +56,7 @@ impl Replica {
         } else if let Some(rejection) = trim_refusal(&self.tables.streams, before).or(refusal) {
             self.ctx.defer_answer(now, request, Err(rejection));
         } else {
-            let entry = ControlEntry::new(Kind::RESERVE_COMMAND, encode_trim(before));
+            let entry = trim.entry(tags::TRIM, &self.ctx);
             self.propose_for(now, request, entry, Answer::Trimmed { first_offset: before });
         }
         self.settle(now);

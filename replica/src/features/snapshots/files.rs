@@ -28,7 +28,8 @@ use crate::features::names::is_name;
 use crate::offsets::LogOffset;
 use crate::replicate::follower_report::FollowerReports;
 use crate::tables::table::LogTable;
-use crate::trims::table::encode_trim;
+use crate::tables::tags;
+use crate::trims::losses::LogTrim;
 
 /// Time for which the leader's downloads of an uploaded file must fail before it withdraws the
 /// upload. It covers a restart of the node that has the file.
@@ -368,5 +369,5 @@ pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, table
 
     let first_offset = tables.trims.latest().first_offset;
     let is_due = before > first_offset && !tables.streams.may_have_records(first_offset);
-    is_due.then(|| ControlEntry::new(Kind::RESERVE_COMMAND, encode_trim(before)))
+    is_due.then(|| LogTrim::from(before).entry(tags::TRIM, ctx))
 }

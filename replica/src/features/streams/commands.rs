@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 
 use graven_protocol::archive::PACKED_LEVEL;
-use graven_protocol::levels::STAMP_LEVEL;
+use graven_protocol::levels::{LOSSES_LEVEL, STAMP_LEVEL};
 use graven_protocol::scheduled::SCHEDULED_LEVEL;
 use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
 use graven_protocol::streams::{
@@ -198,7 +198,13 @@ impl StreamQueue {
             if commands.len() >= commands_max {
                 break;
             }
-            let Some((request, (by, command))) = self.waiting.pop() else { break };
+            let Some((request, (by, mut command))) = self.waiting.pop() else { break };
+            if let StreamCommand::Trim { last_ms, .. } = &mut command
+                && ctx.feature_level() < LOSSES_LEVEL
+            {
+                *last_ms = None;
+            }
+
             let is_new =
                 matches!(&command, StreamCommand::Create(new) if matches!(validator.existing(&new.name), Ok(None)));
             let verdict = if is_new && has_machine(ctx, tables) {
@@ -303,11 +309,14 @@ impl StreamQueue {
             ctx.reserve.select(&mut trims, &tables.streams, ctx.config.checkpoint_bytes);
         }
 
-        for PlannedTrim { id, mut mark, needs_sample, .. } in trims {
+        for PlannedTrim { id, mut mark, last_ms, needs_sample, .. } in trims {
             if ctx.feature_level() < TRIMMED_END_LEVEL {
                 mark.trimmed_end = LogOffset::ZERO;
             }
             commands.push(StreamCommand::Advance { id, mark });
+            if last_ms.is_some() && ctx.feature_level() >= LOSSES_LEVEL {
+                commands.push(StreamCommand::Trim { id, before: mark.offset, last_ms });
+            }
             if needs_sample {
                 commands.push(StreamCommand::Read { id, offset: slowest.of(id) });
             }
@@ -658,7 +667,7 @@ impl Validator<'_> {
                     return Ok(Some(Answer::StreamChanged));
                 }
             }
-            StreamCommand::Trim { id, before } => {
+            StreamCommand::Trim { id, before, .. } => {
                 let found = self.find(*id)?;
                 if *before > found.next_offset() {
                     return Err(Rejection::Beyond { next_offset: found.info.next_offset });

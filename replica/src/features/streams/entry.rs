@@ -25,6 +25,7 @@
 //! 14. Removed, from feature level 13 on: the id (8), and the five varints of [`Removals`].
 //! 15. Advance as in 9, from feature level 14 on, followed by the mark's `trimmed_end` (8).
 //! 16. Stamp, from feature level 15 on: the nonce (8).
+//! 17. Trim as in 8, from feature level 16 on, followed by the time of the last deleted record (8).
 //!
 //! Types 6 to 9 need feature level 7, 10 and 11 level 8, and 12 level 10. Strings are prefixed with
 //! their length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read,
@@ -82,10 +83,13 @@ pub enum StreamCommand {
         id: u64,
         changes: StreamChanges,
     },
-    /// Trim the stream `id` at a client's request: remove its records before the offset `before`.
+    /// Trim the stream `id`: remove its records before the offset `before`. A client requests this,
+    /// and the leader adds it to an `Advance` to store `last_ms`.
     Trim {
         id: u64,
         before: StreamOffset,
+        /// The timestamp of the last record before `before`, if it is known.
+        last_ms: Option<u64>,
     },
     /// Enforce the retention of the stream `id`: trim it so that `mark` describes its first record.
     /// Only the leader proposes this command ([`super::trim`]).
@@ -183,7 +187,7 @@ impl StreamCommand {
             StreamCommand::Touch(id) => (4, id),
             StreamCommand::Exclude(ms) => (5, ms),
             StreamCommand::Set { id, .. } => (7, id),
-            StreamCommand::Trim { id, .. } => (8, id),
+            StreamCommand::Trim { id, last_ms, .. } => (if last_ms.is_some() { 17 } else { 8 }, id),
             StreamCommand::Advance { id, mark } => (if mark.trimmed_end > LogOffset::ZERO { 15 } else { 9 }, id),
             StreamCommand::Read { id, .. } => (10, id),
             StreamCommand::Schedule { id, .. } => (12, id),
@@ -195,9 +199,10 @@ impl StreamCommand {
         match self {
             StreamCommand::Close { producer, .. } => put_producer(producer.as_ref(), out),
             StreamCommand::Set { changes, .. } => put_changes(changes, out),
-            StreamCommand::Trim { before: offset, .. } | StreamCommand::Read { offset, .. } => {
-                out.extend(offset.0.to_le_bytes())
+            StreamCommand::Trim { before, last_ms, .. } => {
+                out.extend(std::iter::once(before.0).chain(*last_ms).flat_map(u64::to_le_bytes));
             }
+            StreamCommand::Read { offset, .. } => out.extend(offset.0.to_le_bytes()),
             StreamCommand::Advance { mark, .. } => {
                 let trimmed_end = Some(mark.trimmed_end.0).filter(|end| *end > 0);
                 out.extend(mark.numbers().into_iter().chain(trimmed_end).flat_map(u64::to_le_bytes));
@@ -224,7 +229,7 @@ impl StreamCommand {
             4 => StreamCommand::Touch(from.u64()?),
             5 => StreamCommand::Exclude(from.u64()?),
             7 => StreamCommand::Set { id: from.u64()?, changes: read_changes(from)? },
-            8 => StreamCommand::Trim { id: from.u64()?, before: StreamOffset(from.u64()?) },
+            8 => StreamCommand::Trim { id: from.u64()?, before: StreamOffset(from.u64()?), last_ms: None },
             9 => StreamCommand::Advance { id: from.u64()?, mark: Mark::read(|| from.u64())? },
             10 => StreamCommand::Read { id: from.u64()?, offset: StreamOffset(from.u64()?) },
             11 => StreamCommand::Topic(read_text(from)?, Topic::decode(from)?),
@@ -238,6 +243,9 @@ impl StreamCommand {
                 StreamCommand::Advance { id, mark: Mark { trimmed_end, ..mark } }
             }
             16 => StreamCommand::Stamp(from.u64()?),
+            17 => {
+                StreamCommand::Trim { id: from.u64()?, before: StreamOffset(from.u64()?), last_ms: Some(from.u64()?) }
+            }
             _ => return None,
         })
     }

@@ -62,6 +62,8 @@ pub(super) struct Front {
     /// The position, time and size of the record at `first_offset`. After a client's trim the mark
     /// is outdated, until the leader has read the new first record.
     pub(super) mark: Mark,
+    /// The timestamp of the last trimmed record whose time a trim has stored; 0 if none has.
+    pub(super) trimmed_ms: u64,
     /// Past offsets of the stream's slowest cursor, oldest first; at most [`SAMPLES_MAX`]. Used
     /// only for [`Keep::AfterRead`].
     samples: Vec<Sample>,
@@ -199,7 +201,8 @@ impl Front {
         let samples = (0..count)
             .map(|_| Some(Sample { offset: StreamOffset(from.varint_u64()?), time_ms: from.varint_u64()? }))
             .collect::<Option<_>>()?;
-        (mark.offset..=next_offset).contains(&first_offset).then_some(Front { retention, first_offset, mark, samples })
+        let front = Front { retention, first_offset, mark, trimmed_ms: 0, samples };
+        (mark.offset..=next_offset).contains(&first_offset).then_some(front)
     }
 }
 

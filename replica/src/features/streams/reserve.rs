@@ -12,7 +12,7 @@ const SMALL_TRIMS_MAX: usize = 64;
 
 /// Limits the large trims that retention may log until the full disk has room again: one trim for
 /// every this many bytes of the segment size. Trims are large if together they free at least a
-/// segment. A trim takes about 50 bytes in the log.
+/// segment. A trim takes about 75 bytes in the log.
 const SEGMENT_BYTES_PER_TRIM: u64 = 256;
 
 /// Number of expired streams that one round of retention drops.

@@ -427,6 +427,20 @@ impl Stream {
         }
     }
 
+    /// Stores the timestamp of a record that a trim has deleted.
+    pub(super) fn note_trimmed(&mut self, last_ms: Option<u64>) {
+        if let Some((front, last_ms)) = self.front.as_mut().zip(last_ms) {
+            front.trimmed_ms = front.trimmed_ms.max(last_ms);
+        }
+    }
+
+    /// The timestamp of the last record that the stream's own trims have deleted. It is that of an
+    /// earlier record, or `None`, if a trim could not store its time.
+    #[must_use]
+    pub fn trimmed_ms(&self) -> Option<u64> {
+        self.front.as_ref().map(|front| front.trimmed_ms).filter(|ms| *ms > 0)
+    }
+
     /// The log offset after the last record that the stream has trimmed; `None` if it is unknown.
     pub(crate) fn trimmed_end(&self) -> Option<LogOffset> {
         let mark = self.mark();
@@ -469,6 +483,7 @@ impl Stream {
             self.newest_count = parent.newest_count.saturating_sub(left_out.try_into().unwrap_or(u32::MAX));
         }
         self.advance(Mark { offset: parent.first_offset(), ..Mark::default() });
+        self.note_trimmed(parent.trimmed_ms());
     }
 
     /// Whether `source` is a valid fork position in this stream.

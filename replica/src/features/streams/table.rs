@@ -553,7 +553,10 @@ impl Streams {
                     self.set_rules.note(index, *id, changes);
                 }
             }
-            StreamCommand::Trim { id, before } => self.update(index, *id, |row| row.trim(*before)),
+            StreamCommand::Trim { id, before, last_ms } => self.update(index, *id, |row| {
+                row.trim(*before);
+                row.note_trimmed(*last_ms);
+            }),
             StreamCommand::Advance { id, mark } => self.update(index, *id, |row| row.advance(*mark)),
             StreamCommand::Read { id, offset } => self.update(index, *id, |row| row.note_read(*offset, now_ms)),
 

@@ -14,7 +14,7 @@ use super::table::Stream;
 use crate::features::retention::pause::{Pause, Rule, is_suspended};
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 
-/// Maximum number of streams trimmed by one log entry. An entry with this many trims has about 200
+/// Maximum number of streams trimmed by one log entry. An entry with this many trims has about 300
 /// KB.
 pub const STREAMS_AT_ONCE: usize = 4096;
 
@@ -59,6 +59,8 @@ pub(crate) struct PlannedTrim {
     /// this offset in the meantime.
     pub(crate) read: StreamOffset,
     pub(crate) mark: Mark,
+    /// The timestamp of the last record that the trim passes; `None` if it passes none.
+    pub(crate) last_ms: Option<u64>,
     /// Whether to log the slowest cursor's current offset with the trim. The stream uses these
     /// samples to tell how long ago its records were read.
     pub(crate) needs_sample: bool,

@@ -18,4 +18,5 @@ pub mod reader;
 pub mod set;
 pub(crate) mod stored;
 pub mod time_search;
+pub mod trim_time;
 pub mod usage;

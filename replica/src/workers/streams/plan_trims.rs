@@ -48,6 +48,7 @@ impl PlannedTrims {
                 retention: stream.retention(),
                 read: StreamOffset::ZERO,
                 mark,
+                last_ms: None,
                 needs_sample: false,
             })
         };
@@ -67,12 +68,13 @@ impl DueStreams {
         for stream in &self.streams {
             let Reading { trim_bound: read, needs_sample } = self.reading(stream);
             match self.first_kept(reader, stream, &mut budget) {
-                Ok(mark) if mark == stream.mark() && !needs_sample => {}
-                Ok(mark) => trims.push(PlannedTrim {
+                Ok(Cut { mark, .. }) if mark == stream.mark() && !needs_sample => {}
+                Ok(Cut { mark, last_ms }) => trims.push(PlannedTrim {
                     id: stream.info.id,
                     retention: stream.retention(),
                     read,
                     mark,
+                    last_ms,
                     needs_sample,
                 }),
                 Err(cause) => error = Some(cause),
@@ -90,7 +92,8 @@ impl DueStreams {
     pub fn find_first_kept(&self, reader: &RecordReader) -> FirstKept {
         let mut budget = PLAN_BYTES;
         let find = |stream: &Arc<Stream>| {
-            let first = Start::at(self.first_kept(reader, stream, &mut budget).ok()?.offset.max(stream.first_offset()));
+            let Cut { mark, .. } = self.first_kept(reader, stream, &mut budget).ok()?;
+            let first = Start::at(mark.offset.max(stream.first_offset()));
             let entries = &mut Entries::new(reader, self.log_first);
             let (_, found) = StreamCursor::open_at(entries, stream, first, LogOffset::ZERO).ok()?;
             let offset = found.map_or(self.log_end, |found| found.log_offset);
@@ -105,16 +108,16 @@ impl DueStreams {
         stream.reading(self.read.get(&id).copied().unwrap_or(StreamOffset::ZERO), replay_ms)
     }
 
-    fn first_kept(&self, reader: &RecordReader, stream: &Stream, budget: &mut u64) -> Result<Mark, RecordReadError> {
+    fn first_kept(&self, reader: &RecordReader, stream: &Stream, budget: &mut u64) -> Result<Cut, RecordReadError> {
         let old = stream.mark();
-        let mut mark = self.first_kept_from(reader, stream, old.offset, budget);
-        let has_met_loss = matches!(mark, Ok(None) | Err(RecordReadError::Bucket(ObjectFault::Damaged(_))));
+        let mut cut = self.first_kept_from(reader, stream, old.offset, budget);
+        let has_met_loss = matches!(cut, Ok(None) | Err(RecordReadError::Bucket(ObjectFault::Damaged(_))));
         if has_met_loss && old.offset < stream.first_offset() {
             // The scan may have failed on a lost archive file that holds only records which a
             // client has already trimmed. Retry from the stream's first untrimmed offset.
-            mark = self.first_kept_from(reader, stream, stream.first_offset(), budget);
+            cut = self.first_kept_from(reader, stream, stream.first_offset(), budget);
         }
-        Ok(mark?.unwrap_or(old))
+        Ok(cut?.unwrap_or(Cut { mark: old, last_ms: None }))
     }
 
     /// Finds the first record to keep, scanning from the offset `from`. `None` if the scan hit
@@ -125,7 +128,7 @@ impl DueStreams {
         stream: &Stream,
         from: StreamOffset,
         budget: &mut u64,
-    ) -> Result<Option<Mark>, RecordReadError> {
+    ) -> Result<Option<Cut>, RecordReadError> {
         let old = stream.mark();
         let open = |offset| {
             StreamCursor::open_from(&mut Entries::new(reader, self.log_first), stream, offset, StreamStart::Beginning)
@@ -164,6 +167,7 @@ impl DueStreams {
         }
 
         let mut mark = Mark { offset: stream.next_offset(), ..Mark::default() };
+        let mut last_ms = None;
         is_whole &= self.walk(reader, stream, cursor, |record| {
             let later_bytes = stream.info.bytes.saturating_sub(bytes_before + counted(&record));
             let is_surplus = retention.keep_bytes.is_some_and(|keep| later_bytes >= keep);
@@ -179,6 +183,7 @@ impl DueStreams {
                 return ControlFlow::Break(());
             }
 
+            last_ms = Some(record.timestamp_ms);
             bytes_before += counted(&record);
             *budget = budget.saturating_sub(record.bytes + RECORD_COST);
             ControlFlow::Continue(())
@@ -187,7 +192,7 @@ impl DueStreams {
         let (cursor, _) = open(mark.offset)?;
         let place = cursor.next_place().unwrap_or(stream.newest()).max(LogPosition::of(self.log_first));
         let trimmed_end = self.trimmed_end(reader, stream, mark.offset).unwrap_or(LogOffset::ZERO);
-        Ok(is_whole.then_some(Mark { bytes_before, place, trimmed_end, ..mark }))
+        Ok(is_whole.then_some(Cut { mark: Mark { bytes_before, place, trimmed_end, ..mark }, last_ms }))
     }
 
     /// Computes [`Mark::trimmed_end`], the log offset after the last trimmed record, for a trim up
@@ -268,6 +273,13 @@ fn links_to_end(entries: &mut Entries<'_>, stream: &Stream, first: StreamOffset)
         Some(found) => matches!(found.before, Before::Record(_)),
         None => (1..=u32::from(u16::MAX)).contains(&stream.newest_count),
     })
+}
+
+/// The boundary between the records that a trim deletes and those that it keeps.
+struct Cut {
+    mark: Mark,
+    /// The timestamp of the last record before `mark`, if the search has passed one.
+    last_ms: Option<u64>,
 }
 
 struct Record {

@@ -431,7 +431,7 @@ mod tests {
     fn a_search_scans_one_entry_also_after_a_wrong_timestamp_was_trimmed_with_all_records() {
         let mut log = Log::at_level(RECORD_TIME_LEVEL);
         log.append("a", &[&[i64::MAX]]);
-        log.submit(StreamCommand::Trim { id: 1, before: StreamOffset(1) });
+        log.submit(StreamCommand::Trim { id: 1, before: StreamOffset(1), last_ms: None });
         (1..=20).for_each(|ms| drop(log.append("a", &[&[ms]])));
         for (query, offset) in [(TimeQuery::Since(13), 13), (TimeQuery::Highest, 20)] {
             let expected = TimedOffset { offset: StreamOffset(offset), timestamp_ms: offset.cast_signed() };

@@ -282,8 +282,11 @@ mod tests {
     #[test]
     fn a_fork_pays_for_the_records_that_only_it_keeps() {
         let headers = (RECORD_HEADER_BYTES + GROUP_HEADER_BYTES + "source".len()) as u64;
-        let (drop, trim) =
-            (StreamCommand::Drop(1), |id, before| StreamCommand::Trim { id, before: StreamOffset(before) });
+        let (drop, trim) = (StreamCommand::Drop(1), |id, before| StreamCommand::Trim {
+            id,
+            before: StreamOffset(before),
+            last_ms: None,
+        });
         assert_eq!(kept("fork", 1000, &[]), 0);
         assert_eq!(kept("fork", 1000, std::slice::from_ref(&drop)), 5 * (1000 + headers));
         assert_eq!(kept("fork", 1000, &[trim(1, 10)]), 5 * (1000 + headers));

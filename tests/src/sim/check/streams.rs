@@ -174,11 +174,12 @@ impl Streams {
                 10 => drop(from.take(8)?),
                 12 => from.skip_varints(6)?,
                 14 => from.skip_varints(5)?,
-                8 | 9 | 15 => {
+                8 | 9 | 15 | 17 => {
                     let first = from.number(8)?;
                     from.take(match what {
                         9 => 32,
                         15 => 40,
+                        17 => 8,
                         _ => 0,
                     })?;
                     self.streams.get_mut(&id)?.trims.push((index, first));

@@ -26,8 +26,10 @@ const HAS_NEWEST_COUNT: u8 = 16;
 const HAS_TRIMMED_END: u8 = 32;
 /// Checkpoint flag: the encoding includes the time and the nonce of the stream's creation.
 const HAS_STAMP: u8 = 64;
+/// Checkpoint flag: the encoding includes the timestamp of the last trimmed record.
+const HAS_TRIMMED_TIME: u8 = 128;
 const KNOWN_EXTENSIONS: u8 =
-    HAS_HIGHEST | HAS_COMPACTION | HAS_REMOVALS | HAS_NEWEST_COUNT | HAS_TRIMMED_END | HAS_STAMP;
+    HAS_HIGHEST | HAS_COMPACTION | HAS_REMOVALS | HAS_NEWEST_COUNT | HAS_TRIMMED_END | HAS_STAMP | HAS_TRIMMED_TIME;
 
 impl Stream {
     /// Encodes the stream for a checkpoint.
@@ -42,7 +44,8 @@ impl Stream {
             | self.removals().map_or(0, |_| HAS_REMOVALS)
             | newest_count.map_or(0, |_| HAS_NEWEST_COUNT)
             | trimmed_end.map_or(0, |_| HAS_TRIMMED_END)
-            | stamp.map_or(0, |_| HAS_STAMP);
+            | stamp.map_or(0, |_| HAS_STAMP)
+            | self.trimmed_ms().map_or(0, |_| HAS_TRIMMED_TIME);
 
         put_text(&info.name, out);
         put_text(&info.attributes.content_type, out);
@@ -124,6 +127,9 @@ impl Stream {
             put_varint(out, created_ms);
             put_varint(out, nonce);
         }
+        if let Some(trimmed_ms) = self.trimmed_ms() {
+            put_varint(out, trimmed_ms);
+        }
     }
 
     pub(crate) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
@@ -193,6 +199,9 @@ impl Stream {
             front.as_mut()?.mark.trimmed_end = LogOffset(read_positive(from)?);
         }
         let stamp = if extensions & HAS_STAMP > 0 { read_stamp(from)? } else { Stamp::default() };
+        if extensions & HAS_TRIMMED_TIME > 0 {
+            front.as_mut()?.trimmed_ms = read_positive(from)?;
+        }
 
         let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources, topic, schedule, compaction })
             .filter(|rare| *rare != UNUSED);

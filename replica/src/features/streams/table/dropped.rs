@@ -115,6 +115,12 @@ impl DroppedRecords {
 }
 
 impl Streams {
+    /// Whether the stream `id` was created and dropped, in the committed state.
+    #[must_use]
+    pub fn is_dropped(&self, id: u64) -> bool {
+        id <= self.visible.last_id && self.committed(id).is_none_or(|row| row.info.is_dropped)
+    }
+
     /// The records that committed drops hide. `log_end` is the end of the readable log.
     #[must_use]
     pub fn dropped_records(&self, log_end: LogOffset) -> DroppedRecords {

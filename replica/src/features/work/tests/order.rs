@@ -154,7 +154,7 @@ fn the_text_of_a_workers_error_does_not_change_what_is_delivered() {
 #[test]
 fn trimmed_records_hold_up_nothing_and_a_set_cursor_stays_ordered() {
     let mut cluster = Cluster::with_partitions(1);
-    cluster.submit(StreamCommand::Trim { id: 1, before: StreamOffset(2) });
+    cluster.submit(StreamCommand::Trim { id: 1, before: StreamOffset(2), last_ms: None });
     let (void, offsets) = cluster.next(1);
     assert_eq!(offsets, [2]);
     cluster.change(TopicChange::Set(vec![StreamOffset(2)]));
