@@ -35,6 +35,7 @@ use crate::features::streams::table::{
 use crate::features::streams::trim::{PlannedTrim, PlannedTrims};
 use crate::features::topics::commands::{self as topics, TopicCommand};
 use crate::features::topics::compaction;
+use crate::features::work::growth::GrowthBudget;
 use crate::features::work::slowest::Slowest;
 use crate::features::work::table::StreamCursors;
 use crate::offsets::{LogOffset, StreamOffset};
@@ -250,6 +251,7 @@ impl StreamQueue {
         draft: &mut Draft,
         commands: &mut Vec<StreamCommand>,
     ) {
+        let mut new_cursors = GrowthBudget::new(&tables.streams, tables.stream_cursors.latest());
         while commands.len() < COMMANDS_MAX
             && let Some((request, (by, command))) = self.topics.pop()
         {
@@ -277,7 +279,7 @@ impl StreamQueue {
                 continue;
             }
 
-            match (validator.topic(&by, command, commands), created) {
+            match (validator.topic(&by, command, &mut new_cursors, commands), created) {
                 (Err(rejection), _) => draft.unlogged.push((request, Err(rejection))),
                 (Ok(()), None) => draft.replies.push((request, Answer::StreamChanged)),
                 (Ok(()), Some(name)) => {
@@ -535,9 +537,14 @@ impl Validator<'_> {
         &mut self,
         by: &Submitter,
         command: TopicCommand,
+        new_cursors: &mut GrowthBudget<'_>,
         entry: &mut Vec<StreamCommand>,
     ) -> Result<(), Rejection> {
         let asked = if let TopicCommand::Compact(_, is_on) = command { Some(is_on) } else { None };
+        let growth = match &command {
+            TopicCommand::Change(ChangeTopic { id, partitions: Some(partitions), .. }) => Some((*id, *partitions)),
+            _ => None,
+        };
         let mut commands = match command {
             TopicCommand::Create(new, ..) if self.streams.latest_named(&new.name).is_some() => {
                 return Err(busy("topics"));
@@ -578,6 +585,9 @@ impl Validator<'_> {
         // streams, because validation does not see that change. The client retries.
         if names.iter().any(|name| self.changed.contains(name)) {
             return Err(busy("topics"));
+        }
+        if let Some((id, partitions)) = growth {
+            new_cursors.reserve(self.find(id)?, partitions)?;
         }
         if bytes > 0 {
             self.grow(by, count, bytes)?;

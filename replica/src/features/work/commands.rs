@@ -10,9 +10,10 @@ use graven_protocol::ErrorCode;
 use graven_protocol::levels::ISOLATION_LEVEL;
 use graven_protocol::work::{ORDERED_LEVEL, Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
 
+use super::growth::{INHERITED_MAX, inherited_cursors};
 use super::order::Order;
 use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue, is_reserved};
-use super::slowest::{check_consumer, inherited_cursors};
+use super::slowest::check_consumer;
 use super::table::{
     Applied, CURSOR_BYTES, CursorBatch, CursorChange, CursorCommand, STREAM_CURSORS_BYTES_MAX, StreamCursors,
 };
@@ -30,9 +31,6 @@ const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "byte
 /// entry under about 3 MB, even if the last request has several commands for each partition of a
 /// topic.
 const COMMANDS_MAX: usize = 256;
-/// Maximum number of cursors that one log entry creates in a topic's new partitions, as copies of
-/// the older partitions' cursors. This many add up to 1.5 MB to the entry.
-const INHERITED_MAX: usize = 16_384;
 const HOUR_MS: u64 = 3_600_000;
 
 /// Cursor commands that are not in the log yet.
@@ -137,8 +135,8 @@ impl StreamCursorQueue {
     }
 
     /// Builds the commands that give a topic's new partitions the cursors of its older partitions.
-    /// Covers the partitions added since the last call, up to a size limit. The commands are
-    /// written to disk together with the entry that adds the partitions.
+    /// Covers the partitions added since the last call, whose growth has reserved the room. The
+    /// commands are written to disk together with the entry that adds the partitions.
     fn inherit(&mut self, validator: &mut Validator<'_>) -> Vec<CursorCommand> {
         let streams = &validator.tables.streams;
         let latest = validator.tables.stream_cursors.latest();
@@ -406,6 +404,7 @@ impl Validator<'_> {
 }
 
 /// The space in the cursor table that the log entry being built may still use.
+#[derive(Clone)]
 pub(crate) struct CursorBudget<'a> {
     latest: &'a StreamCursors,
     /// Upper bound of the bytes that the log entry adds to the cursor table so far.

@@ -1,6 +1,7 @@
 //! Work queues: the cursors of streams, with their leases, retries and dead letters.
 
 pub mod commands;
+pub(crate) mod growth;
 pub mod order;
 pub mod queue;
 pub(crate) mod slowest;

@@ -6,17 +6,17 @@
 //! |---|---|---|
 //! | a group's member | each partition of the topics that it subscribes to | [`Slowest::of`] |
 //! | a group with a commit, even without members | each partition of that topic | [`Slowest::of`] |
-//! | a cursor name in all partitions of a topic | a new partition | [`inherited_cursors`] |
+//! | a cursor name in all partitions of a topic | a new partition | [`super::growth`] |
 //! | a work queue with dead letters | `STREAM/failed` | [`Slowest::of`] |
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 
 use graven_protocol::ErrorCode;
 use graven_protocol::topics::{partition_name, split_partition};
 use graven_protocol::work::{DEAD_LETTER_PRODUCER, is_dead_letter_stream};
 
-use super::table::{CursorChange, CursorCommand, StreamCursors};
+use super::table::StreamCursors;
 use crate::effect::Rejection;
 use crate::features::list::Tables;
 use crate::features::streams::table::{Stream, Streams};
@@ -147,40 +147,4 @@ pub(crate) fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
     } else {
         &stream.info.name
     }
-}
-
-/// Builds the commands that create cursors in a topic's new partitions, if the topic keeps records
-/// until they are read. A new partition gets each cursor that exists in all older partitions,
-/// except those of consumer groups. A partition is new if it is uncommitted and its id is above
-/// `known_id`.
-pub(super) fn inherited_cursors<'a>(
-    streams: &'a Streams,
-    cursors: &'a StreamCursors,
-    known_id: u64,
-) -> impl Iterator<Item = CursorCommand> + 'a {
-    let mut grown = BTreeMap::<&str, BTreeSet<u64>>::new();
-    for stream in streams.uncommitted_after(known_id).filter(|stream| stream.is_kept_until_read()) {
-        grown.entry(topic_of(streams, stream)).or_default().insert(stream.info.id);
-    }
-
-    grown.into_iter().flat_map(move |(topic, new)| {
-        let partitions = 0..streams.latest_named(topic).map_or(0, |first| first.partitions());
-        let ids = partitions.filter_map(|at| Some(streams.latest_named(&partition_name(topic, at))?.info.id));
-        let old: Vec<u64> = ids.filter(|id| !new.contains(id)).collect();
-        let first = old.first().copied().unwrap_or(0);
-
-        let of_all = cursors.of_stream(first, "").filter(move |(name, row)| {
-            cursors.group_of(first, name, row).is_none()
-                && old.iter().all(|id| cursors.get(&(*id, (*name).to_owned())).is_some())
-        });
-
-        of_all.flat_map(move |(name, row)| {
-            let create = move |id| CursorCommand {
-                key: (id, name.to_owned()),
-                change: CursorChange::Create(StreamOffset::ZERO),
-                owner: row.owner,
-            };
-            new.clone().into_iter().map(create)
-        })
-    })
 }
