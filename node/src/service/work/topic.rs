@@ -229,8 +229,9 @@ impl Admitted {
     /// Finds the partition in which a worker holds the lease `hold`, so that the worker can finish
     /// or extend its records at `offsets`. The read is linearizable.
     ///
-    /// The lease may have no records left because they were redelivered after a failure. The result
-    /// is then a partition that has redelivered one of `offsets`, if there is one.
+    /// The lease may have no records left because they were redelivered or became dead letters. The
+    /// result is then the partition in which it has lost them, or one that has redelivered one of
+    /// `offsets`.
     pub fn stream_of_hold<'a>(
         &'a self,
         cursor: &'a CursorName,
@@ -257,7 +258,12 @@ impl Admitted {
                     let mut named = offsets.iter().filter_map(|offset| queue.unfinished.get(offset));
                     named.any(|delivery| delivery.hold > hold && !delivery.error.is_empty())
                 };
-                Ok(first(&has_hold).or_else(|| first(&has_retaken)).map(|at| partitions[at].info.name.clone()))
+                let of_loss = || {
+                    let id = replica.stream_cursors().lost_holds.stream_of(hold)?;
+                    partitions.iter().take(partitions_max as usize).position(|stream| stream.info.id == id)
+                };
+                let found = first(&has_hold).or_else(of_loss).or_else(|| first(&has_retaken));
+                Ok(found.map(|at| partitions[at].info.name.clone()))
             };
             inspect_linearizable(&context.log, find).await?
         }))

@@ -3,6 +3,7 @@
 //! The leader runs each command on a copy of its cursor, to compute the answer. A command is logged
 //! only if its cursor has changed, so idle workers cause no log entries.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -11,6 +12,7 @@ use graven_protocol::levels::ISOLATION_LEVEL;
 use graven_protocol::work::{ORDERED_LEVEL, Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
 
 use super::growth::{INHERITED_MAX, inherited_cursors};
+use super::lost_holds::LostHolds;
 use super::order::Order;
 use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue, is_reserved};
 use super::slowest::check_consumer;
@@ -213,6 +215,7 @@ pub(super) struct Trial<'a> {
     pub(super) time_ms: u64,
     touched: BTreeMap<CursorKey, Option<WorkQueue>>,
     counter: u64,
+    lost_holds: Cow<'a, LostHolds>,
     commands: Vec<CursorCommand>,
 }
 
@@ -239,6 +242,7 @@ impl<'a> Trial<'a> {
             time_ms: leader.time_ms,
             touched: BTreeMap::new(),
             counter: latest.counter,
+            lost_holds: Cow::Borrowed(&latest.lost_holds),
             commands: Vec::new(),
         }
     }
@@ -260,14 +264,21 @@ impl<'a> Trial<'a> {
     pub(super) fn run(&mut self, command: CursorCommand) -> Result<Applied, Rejection> {
         let latest = self.validator.room.latest;
         let row = self.touched.entry(command.key.clone()).or_insert_with(|| latest.get(&command.key).cloned());
-        let applied = command.run(row, &mut Clock { now_ms: self.time_ms, counter: &mut self.counter });
-        let applied = applied.ok_or_else(|| missing(&command.key.1))?;
+        let clock = &mut Clock { now_ms: self.time_ms, counter: &mut self.counter };
+        let (mut applied, lost) = command.run_noting_losses(row, clock).ok_or_else(|| missing(&command.key.1))?;
+
+        if !lost.is_empty() {
+            self.lost_holds.to_mut().add(command.key.0, lost);
+        }
+        if let Some(queue) = row {
+            self.lost_holds.complete_ack(&command, queue, self.time_ms, &mut applied.finished.foreign);
+        }
         self.commands.push(command);
         Ok(applied)
     }
 
     pub(super) fn into_draft(self, answers: Vec<Answered>) -> Draft {
-        let Trial { validator, time_ms, touched, counter, commands } = self;
+        let Trial { validator, time_ms, touched, counter, commands, .. } = self;
         let latest = validator.room.latest;
 
         // If any command took a new id from `counter`, log all commands, even those for cursors

@@ -2,6 +2,7 @@
 
 pub mod commands;
 pub(crate) mod growth;
+pub mod lost_holds;
 pub mod order;
 pub mod queue;
 pub(crate) mod slowest;

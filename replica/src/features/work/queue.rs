@@ -312,6 +312,17 @@ impl Delivery {
         self.error = error.to_owned();
     }
 
+    /// Whether the record's last worker has no right to it any more, although it has not handed the
+    /// record back for another attempt: its lease has ended, or the record is a dead letter.
+    pub(super) fn is_forfeited(&self, now_ms: u64) -> bool {
+        match self.state {
+            State::Held => self.until_ms <= now_ms,
+            State::Waiting => self.error.starts_with(LEASE_ENDED),
+            // No worker has received a record that was trimmed or too large.
+            State::Failed { .. } => self.hold > 0 && ![TRIMMED, TOO_LARGE].contains(&self.error.as_str()),
+        }
+    }
+
     pub(super) fn is_failed(&self) -> bool {
         matches!(self.state, State::Failed { .. })
     }

@@ -17,6 +17,7 @@ use graven_protocol::wire;
 use graven_protocol::work::{Finished, Report, Terms};
 use serde::{Deserialize, Serialize};
 
+use super::lost_holds::LostHolds;
 use super::order::Order;
 use super::queue::{Clock, LastAttemptPolicy, TimeSpan, WorkQueue};
 use crate::codec::TableError::{self, Invalid, Malformed};
@@ -264,6 +265,8 @@ pub struct StreamCursors {
     groups: ConsumerGroups,
     /// The ids of dropped streams whose cursors are not all freed yet.
     dropped: SharedSet<u64>,
+    /// The records that workers have lost recently.
+    pub lost_holds: LostHolds,
 }
 
 impl StreamCursors {
@@ -368,7 +371,10 @@ impl StreamCursors {
                 _ => {}
             }
             let row = touched.entry(&command.key).or_insert_with(|| self.remove(&command.key));
-            command.run(row, &mut Clock { now_ms: *time_ms, counter: &mut self.counter });
+            let clock = &mut Clock { now_ms: *time_ms, counter: &mut self.counter };
+            if let Some((_, lost)) = command.run_noting_losses(row, clock) {
+                self.lost_holds.add(command.key.0, lost);
+            }
         }
 
         for (key, row) in touched {
