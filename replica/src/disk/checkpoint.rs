@@ -98,7 +98,8 @@ pub(crate) fn encode_state(
     key_history_bytes: usize,
 ) -> Option<Vec<u8>> {
     let key_history_bytes = if members.feature_level >= KEY_HISTORY_LEVEL { key_history_bytes } else { 0 };
-    let deltas = members.feature_level >= DELTAS_LEVEL;
+    let feature_level = members.feature_level;
+    let deltas = feature_level >= DELTAS_LEVEL;
     let members = members.encode().ok()?;
 
     let mut out = Vec::new();
@@ -113,7 +114,7 @@ pub(crate) fn encode_state(
         sessions.encode(&mut out);
     }
 
-    let has_tables = tables.encode(sessions.keys(), key_history_bytes, &mut out);
+    let has_tables = tables.encode(sessions.keys(), feature_level, key_history_bytes, &mut out);
     if deltas && !has_tables {
         // The number of sections.
         out.extend(0u32.to_le_bytes());

@@ -94,11 +94,18 @@ impl Tables {
     /// Appends the committed state of each table, and the idempotency keys, to a checkpoint as
     /// tagged sections. Returns `false` and writes nothing if all tables are empty and there are no
     /// idempotency keys. `history_bytes` limits the recent changes that are included.
-    pub(crate) fn encode(&self, keys: &IdempotencyKeys, history_bytes: usize, out: &mut Vec<u8>) -> bool {
+    pub(crate) fn encode(
+        &self,
+        keys: &IdempotencyKeys,
+        feature_level: u32,
+        history_bytes: usize,
+        out: &mut Vec<u8>,
+    ) -> bool {
         let keys = keys.encode().map(|bytes| (KEYS_SECTION, bytes));
         let history = self.encode_history(history_bytes).map(|bytes| (HISTORY_SECTION, bytes));
+        let drops = self.encode_drops(feature_level).map(|bytes| (DROPS_SECTION, bytes));
         let mut sections: Vec<_> =
-            self.all().into_iter().filter_map(LogTable::section).chain(keys).chain(history).collect();
+            self.all().into_iter().filter_map(LogTable::section).chain(keys).chain(history).chain(drops).collect();
         sections.sort_by_key(|(tag, _)| *tag);
         if sections.is_empty() {
             return false;
@@ -129,6 +136,10 @@ impl Tables {
             let in_table = |cause| SectionError::Table(tag, cause);
             if tag == HISTORY_SECTION {
                 tables.decode_history(bytes).map_err(in_table)?;
+                continue;
+            }
+            if tag == DROPS_SECTION {
+                tables.decode_drops(bytes).map_err(in_table)?;
                 continue;
             }
 
@@ -165,3 +176,5 @@ pub(crate) enum SectionError {
 const KEYS_SECTION: u32 = 3;
 /// Tag of the checkpoint section that holds the [recent changes](Tables::encode_history).
 const HISTORY_SECTION: u32 = 15;
+/// Tag of the checkpoint section that holds the [recently dropped streams](Tables::encode_drops).
+const DROPS_SECTION: u32 = 19;

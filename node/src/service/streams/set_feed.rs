@@ -7,12 +7,13 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure, FeedItem, Opened, SubscribeRequest};
-use graven_net::tls::Access;
+use graven_net::tls::{Access, Scope};
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::split_partition;
 use graven_raft::Index;
 use graven_replica::features::streams::derived::BaseName;
+use graven_replica::features::streams::recent_drops::DroppedStream;
 use graven_replica::features::streams::table::Stream;
 use graven_replica::workers::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor, may_have_had_record};
 use graven_replica::{LogOffset, Replica, StreamOffset, View};
@@ -61,7 +62,7 @@ pub struct SetFeed {
     cursor: SetCursor,
     reading: Option<Reading<FinishedRead>>,
     /// A new listing of the streams, and the horizon that it covers.
-    listing: Option<(Reading<Vec<Joined>>, LogOffset)>,
+    listing: Option<(Reading<Listing>, LogOffset)>,
     /// A listing for the check of the tombstones that were removed after this index.
     tombstones: Option<(Reading<Vec<Joined>>, Index)>,
     /// Frames that are held back until the subscriber has been told about all records that were
@@ -85,6 +86,13 @@ pub struct SetFeed {
 struct FinishedRead {
     cursor: SetCursor,
     frames: Result<Vec<Frame>, Failure>,
+}
+
+/// The subscribed streams, and those that were dropped with records that the reader does not know.
+#[derive(Debug)]
+struct Listing {
+    streams: Vec<Joined>,
+    dropped: Vec<Loss>,
 }
 
 /// Selects the streams of a topic or prefix subscription, limited to the streams that the caller
@@ -167,6 +175,22 @@ impl Members {
                 return Ok(all);
             }
         }
+    }
+
+    /// The dropped streams of a prefix that had records at or after the log offset `from`. Call this
+    /// after [`Members::list`], so that each stream is in one of the two results.
+    async fn dropped_since(&self, context: &NodeContext, from: LogOffset) -> Result<Vec<Loss>, Failure> {
+        if !matches!(self.set, StreamSet::Prefix(_)) {
+            return Ok(Vec::new());
+        }
+
+        let drops = inspect(&context.log, |replica| replica.streams().recent_drops().clone()).await?;
+        let is_member = |stream: &DroppedStream| {
+            let is_named = |scope: &Scope| scope.allows(&stream.name, Access::Read);
+            self.may_have(&stream.name) && (stream.is_derived || self.reach.scope().is_none_or(is_named))
+        };
+        let loss = |stream: &DroppedStream| Loss { stream: stream.name.to_string(), to: stream.next_offset };
+        Ok(drops.since(from, is_member).into_iter().map(loss).collect())
     }
 }
 
@@ -252,6 +276,9 @@ pub(crate) fn open<'a>(
         };
         feed.cursor.update(streams, horizon);
         feed.charge()?;
+        if misses == Misses::FromPosition {
+            feed.add_earlier_drops().await?;
+        }
         Ok(Opened { from: from.0, feed })
     })
 }
@@ -276,14 +303,30 @@ impl SetFeed {
         if self.misses == Misses::Nothing {
             return Ok(None);
         }
-        self.begin_read(None);
-        self.end_read().await?;
+        self.locate().await?;
         Ok(self.cursor.first_loss().cloned())
     }
 
+    /// Finds each stream's next record, and so the records that were trimmed before it.
+    async fn locate(&mut self) -> Result<(), Failure> {
+        self.begin_read(None);
+        self.end_read().await
+    }
+
+    /// Queues reports of the streams that were dropped with unread records before this feed began.
+    async fn add_earlier_drops(&mut self) -> Result<(), Failure> {
+        let dropped = self.members.dropped_since(&self.context, self.delivered).await?;
+        if !dropped.is_empty() {
+            // The trims come first, so that each name gets one report, which a client can recognise.
+            self.locate().await?;
+            self.cursor.add_drops(dropped);
+        }
+        Ok(())
+    }
+
     /// Whether one of the subscribed streams may have had a record with this offset and timestamp
-    /// that has since been removed. Always true for a prefix subscription, because dropped streams
-    /// leave no trace.
+    /// that has since been removed. Always true for a prefix subscription, because the record may
+    /// have been in a dropped stream.
     pub(crate) async fn may_have_had(&self, log_offset: LogOffset, timestamp_ms: u64) -> Result<bool, Failure> {
         if matches!(self.members.set, StreamSet::Prefix(_)) {
             return Ok(true);
@@ -323,15 +366,15 @@ impl SetFeed {
                 self.apply(changes)?;
                 self.horizon = horizon;
             } else {
-                self.listing = Some((self.list(Misses::FromPosition), horizon));
+                self.listing = Some((self.relist(), horizon));
             }
         }
 
         if let Some((listing, horizon)) = &mut self.listing {
             let horizon = *horizon;
-            let streams = listing.result().await;
+            let listed = listing.result().await;
             self.listing = None;
-            self.replace_streams(streams?);
+            self.replace_streams(listed?);
             self.horizon = horizon;
         }
         self.charge()
@@ -343,10 +386,22 @@ impl SetFeed {
         Reading::of(async move { members.list(&context, misses).await })
     }
 
-    fn replace_streams(&mut self, streams: Vec<Joined>) {
+    /// Lists the streams again, for a reader that is too far behind to get their changes.
+    fn relist(&self) -> Reading<Listing> {
+        let members = Arc::clone(&self.members);
+        let context = Arc::clone(&self.context);
+        let known_end = self.horizon.max(self.delivered);
+        Reading::of(async move {
+            let streams = members.list(&context, Misses::FromPosition).await?;
+            Ok(Listing { streams, dropped: members.dropped_since(&context, known_end).await? })
+        })
+    }
+
+    fn replace_streams(&mut self, Listing { streams, dropped }: Listing) {
         let listed: HashSet<u64> = streams.iter().map(|joined| joined.stream.info.id).collect();
         self.partitions = partitions_of(&streams);
         self.cursor.remove(|id| !listed.contains(&id));
+        self.cursor.add_drops(dropped);
         self.cursor.update(streams, self.horizon);
     }
 

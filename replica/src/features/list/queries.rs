@@ -1,7 +1,7 @@
 //! The replicated log's queries about the entries and tables of features.
 
 use graven_frame::{Frame, FrameError, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
-use graven_protocol::levels::KAFKA_LEVEL;
+use graven_protocol::levels::{KAFKA_LEVEL, LOSSES_LEVEL};
 use graven_protocol::streams::StreamHeadRef;
 use graven_raft::Index;
 
@@ -15,6 +15,7 @@ use crate::features::retention::expiry::is_expiry;
 use crate::features::staged::copy::PART_BYTES;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::entry::{changes_streams, excluded_ms};
+use crate::features::streams::recent_drops::RecentDrops;
 use crate::features::streams::table::stream_of;
 use crate::features::transactions::entry::{Stamp, table_commands};
 use crate::membership::machine::is_machine_record;
@@ -104,11 +105,24 @@ impl Tables {
         Ok(())
     }
 
+    /// Encodes the recently dropped streams for a checkpoint; `None` if there are none, or if
+    /// `feature_level` is too low.
+    pub(crate) fn encode_drops(&self, feature_level: u32) -> Option<Vec<u8>> {
+        if feature_level < LOSSES_LEVEL { None } else { self.streams.recent_drops.encode() }
+    }
+
+    /// Decodes the output of [`Tables::encode_drops`].
+    pub(crate) fn decode_drops(&mut self, bytes: &[u8]) -> Result<(), TableError> {
+        self.streams.recent_drops = RecentDrops::decode(bytes)?;
+        Ok(())
+    }
+
     /// The approximate bytes that keys, streams and the list of archive files take in a checkpoint.
     /// These tables are usually the largest.
     pub(crate) fn large_table_bytes(&self) -> u64 {
         let archive_bytes = ARCHIVE_FILE_BYTES * self.archive.visible().list().files.len();
-        (self.keys.visible().bytes() + self.streams.summary.bytes + archive_bytes) as u64
+        let stream_bytes = self.streams.summary.bytes + self.streams.recent_drops.bytes();
+        (self.keys.visible().bytes() + stream_bytes + archive_bytes) as u64
     }
 
     /// The bytes that the log must still take for accepted records. Staged batches are written

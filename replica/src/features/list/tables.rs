@@ -126,6 +126,7 @@ mod tests {
     use crate::features::snapshots::table::NAMES_MAX;
     use crate::features::staged::table::{IDS_BYTES_MAX, OPEN_BYTES_MAX};
     use crate::features::streams::front::SAMPLES_MAX;
+    use crate::features::streams::recent_drops::RECENT_DROPS_BYTES_MAX;
     use crate::features::streams::table::{STREAMS_BYTES_MAX, STREAMS_MAX};
     use crate::features::tokens::table::TOKENS_MAX;
     use crate::features::work::table::STREAM_CURSORS_BYTES_MAX;
@@ -159,7 +160,7 @@ mod tests {
             // Add `OPEN_BYTES_MAX`, because open transactions can push the cursor table beyond its
             // limit: their consumer offsets become cursors on commit, even if that table is full.
             IDS_BYTES_MAX + OPEN_BYTES_MAX,
-            STREAMS_BYTES_MAX + STREAMS_MAX * uncounted,
+            STREAMS_BYTES_MAX + STREAMS_MAX * uncounted + RECENT_DROPS_BYTES_MAX,
         ];
         // `largest` must have a size budget for every table in `Tables::all` except the trim table,
         // which is stored in the checkpoint's header (-1). It also has budgets for the sessions and

@@ -11,6 +11,7 @@ pub mod first_append;
 pub(crate) mod front;
 pub(crate) mod new_streams;
 pub(crate) mod partitions;
+pub mod recent_drops;
 pub mod removals;
 pub(crate) mod reserve;
 pub(crate) mod row;

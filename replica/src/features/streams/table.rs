@@ -38,6 +38,7 @@ use self::dropped::LiveStreams;
 use super::entry::commands_of;
 pub use super::entry::{NewStream, StreamCommand, Topic, encode_excluded};
 pub(crate) use super::entry::{changes_streams, encode_commands};
+use super::recent_drops::RecentDrops;
 use super::row::Stamp;
 pub use super::row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream};
 use crate::background::Background;
@@ -243,6 +244,7 @@ pub struct Streams {
     /// if any stream may have changed.
     changed: Option<HashSet<u64>>,
     dropped: Dropped,
+    pub(crate) recent_drops: RecentDrops,
     /// An index after which no entry has dropped a stream; `None` if unknown, since a checkpoint
     /// does not store it.
     drops_until: Option<Index>,
@@ -286,6 +288,7 @@ impl Default for Streams {
             noted: Index::ZERO,
             changed: Some(HashSet::new()),
             dropped: Dropped::default(),
+            recent_drops: RecentDrops::default(),
             drops_until: Some(Index::ZERO),
             version: 0,
         }
@@ -300,6 +303,7 @@ impl Streams {
             latest: self.latest.clone(),
             visible: self.visible.clone(),
             summary: self.summary.clone(),
+            recent_drops: self.recent_drops.clone(),
             ..Streams::default()
         }
     }
@@ -497,18 +501,6 @@ impl Streams {
     /// Takes `last`, the log's last entry, for that of the latest drop, unless that is known.
     pub(crate) fn bound_drops(&mut self, last: Index) {
         self.drops_until.get_or_insert(last);
-    }
-
-    fn note_dropped(&mut self, id: u64, row: Option<&Stream>) {
-        if row.is_some_and(|row| !row.info.is_dropped) {
-            return;
-        }
-        let Some(before) = self.get(id).filter(|before| !before.info.is_dropped).cloned() else { return };
-        if self.dropped.streams.len() < DROPPED_MAX {
-            self.dropped.streams.push((Arc::clone(&before.name), before.end_ms()));
-        } else {
-            self.dropped.more += 1;
-        }
     }
 
     fn set(&mut self, index: Index, id: u64, row: Option<Arc<Stream>>) {
@@ -717,10 +709,11 @@ impl LogTable for Streams {
             self.visible.last_id = self.visible.last_id.max(to);
         }
 
+        let mut dropped_topic = None;
         while self.pending.front().is_some_and(|change| change.index <= index)
             && let Some(Change { id, row, .. }) = self.pending.pop_front()
         {
-            self.note_dropped(id, row.as_deref());
+            self.note_dropped(id, row.as_deref(), &mut dropped_topic);
             self.live.note(id, row.as_ref());
             if row.is_none() {
                 self.set_rules.forget(id);

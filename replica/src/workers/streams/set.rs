@@ -13,7 +13,7 @@
 
 mod position;
 
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BinaryHeap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use graven_frame::{Frame, Group, GroupBuilder, GroupHeaderSpec};
@@ -153,6 +153,13 @@ impl SetCursor {
     pub fn add_loss(&mut self, loss: Loss) {
         self.losses.retain(|known| known.stream != loss.stream);
         self.losses.push_back(loss);
+    }
+
+    /// Queues reports of the `dropped` streams, except for names that have a report already. That
+    /// one is about the same stream, or about a later stream of its name.
+    pub fn add_drops(&mut self, dropped: Vec<Loss>) {
+        let known: HashSet<String> = self.losses.iter().map(|loss| loss.stream.clone()).collect();
+        self.losses.extend(dropped.into_iter().filter(|loss| !known.contains(&loss.stream)));
     }
 
     /// Whether any lost records have yet to be reported through [`SetCursor::take_loss`].

@@ -7,7 +7,11 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use super::{Rows, Stream, Streams};
+use graven_protocol::topics::split_partition;
+use graven_protocol::work::dead_letter_source;
+
+use super::{DROPPED_MAX, Rows, Stream, Streams};
+use crate::features::streams::recent_drops::{DroppedStream, RecentDrops};
 use crate::offsets::{LogOffset, StreamOffset};
 use crate::shared_map::{SharedMap, SharedSet};
 
@@ -115,6 +119,48 @@ impl DroppedRecords {
 }
 
 impl Streams {
+    /// The streams that committed drops have removed last.
+    #[must_use]
+    pub fn recent_drops(&self) -> &RecentDrops {
+        &self.recent_drops
+    }
+
+    /// Notes a drop, if the committed change of the stream `id` to `row` is one. `topic` is the last
+    /// topic dropped so far, whose other partitions follow it.
+    pub(super) fn note_dropped(&mut self, id: u64, row: Option<&Stream>, topic: &mut Option<Arc<Stream>>) {
+        if row.is_some_and(|row| !row.info.is_dropped) {
+            return;
+        }
+        let Some(before) = self.get(id).filter(|before| !before.info.is_dropped).cloned() else { return };
+        if self.dropped.streams.len() < DROPPED_MAX {
+            self.dropped.streams.push((before.name(), before.end_ms()));
+        } else {
+            self.dropped.more += 1;
+        }
+
+        if let Some(newest) = before.newest().offset().filter(|_| before.appends() > 0) {
+            let is_derived = self.was_derived(&before, topic.as_deref());
+            let stream = DroppedStream { name: before.name(), next_offset: before.next_offset(), is_derived };
+            self.recent_drops.add(before.log_end().unwrap_or(newest.next()), stream);
+        }
+        if before.partitions() > 1 {
+            *topic = Some(before);
+        }
+    }
+
+    /// Whether `stream` is a partition or holds dead letters. `topic` may just have been dropped.
+    fn was_derived(&self, stream: &Stream, topic: Option<&Stream>) -> bool {
+        let is_partition = |name: &str| {
+            let (base, number) = split_partition(name);
+            let is_of_topic = topic.is_some_and(|topic| topic.info.name == base && number < topic.partitions());
+            is_of_topic || self.is_partition(name)
+        };
+        match dead_letter_source(&stream.info.name) {
+            Some(source) => stream.is_for_dead_letters() && (split_partition(source).1 == 0 || is_partition(source)),
+            None => is_partition(&stream.info.name),
+        }
+    }
+
     /// Whether the stream `id` was created and dropped, in the committed state.
     #[must_use]
     pub fn is_dropped(&self, id: u64) -> bool {
