@@ -50,7 +50,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         Request::Tokens => tokens::list(&context.log).await?,
         Request::Cursor { name } => cursors::get(&context.log, name).await?,
         Request::Cursors { after } => cursors::list(&context.log, after).await?,
-        Request::Snapshots => snapshots::list(context).await,
+        Request::Snapshots => snapshots::list(context).await?,
         Request::SnapshotHolders => snapshots::holders(&context.log).await?,
         Request::Locks { kind, after } => locks::list(&context.log, caller, kind, after).await?,
         Request::LockHolder { lock, known } => Response::LockHolder(locks::holder(context, lock, known).await?),

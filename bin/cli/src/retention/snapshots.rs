@@ -169,7 +169,12 @@ async fn put_once(client: &Client, args: &Put, size: Option<u64>, global: &Globa
 async fn get(name: &str, output: Option<&Path>, global: &Global) -> CliResult {
     let mut signals = Signals::install()?;
     let client = signals.interrupt(context::connect(global)).await?;
-    let (info, reader) = signals.interrupt(async { Ok(client.get_snapshot(name).await?) }).await?;
+    let open = async {
+        // The list needs a leader. Without one, a node may send a snapshot that has been replaced.
+        client.snapshots().await?;
+        Ok(client.get_snapshot(name).await?)
+    };
+    let (info, reader) = signals.interrupt(open).await?;
     let mut body = Counted { inner: reader, bar: Progress::new(global, info.bytes, BYTES) };
 
     match output {

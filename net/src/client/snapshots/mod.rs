@@ -129,7 +129,7 @@ impl Client {
     /// answer within a second.
     ///
     /// # Errors
-    /// `unavailable` or `timeout` when no node answers.
+    /// `unavailable` or `timeout` when no node answers, or there is no leader.
     pub async fn snapshots(&self) -> Result<Vec<SnapshotEntry>, RequestError> {
         let mut list = match self.inner.ask(None, &Request::Snapshots).await? {
             Response::Snapshots(list) => list,

@@ -176,7 +176,7 @@ async fn judge(read: &Read<'_>, position: ReadPosition, opened: &mut Opened<Clie
         OwnFeed::Stream(feed) => lost_in_stream(StreamOffset(from), feed.begins),
         OwnFeed::Set(feed) => feed.first_loss().await?.map(|Loss { stream, to }| {
             let message =
-                format!("some of the requested records were trimmed or dropped: the stream {stream:?} has lost those before offset {to}");
+                format!("requested records were trimmed or dropped: those of the stream {stream:?} before offset {to}");
             trimmed(message, to.0).with("stream", stream.as_str())
         }),
     };

@@ -16,7 +16,7 @@ use graven_net::task;
 use graven_protocol::snapshots::{STATE_MACHINES, WRITING_STATE};
 use graven_raft::Role;
 use graven_replica::features::snapshots::files::{UPLOADS_MAX, too_many_uploads};
-use graven_replica::features::snapshots::table::{SnapshotCatalogue, SnapshotMeta, is_name};
+use graven_replica::features::snapshots::table::{SnapshotMeta, is_name};
 use graven_replica::{LogOffset, Rejection, Replica};
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header, Info, Name, Options};
 use graven_wal::RealDisk;
@@ -232,27 +232,17 @@ fn info_of(name: &str, snapshot: &SnapshotMeta) -> SnapshotInfo {
     SnapshotInfo { name: name.to_owned(), id, offset, bytes, digest: digest as u64, timestamp: timestamp_ms }
 }
 
-/// The list of named snapshots. Up to date if a leader is reachable, otherwise possibly stale.
-async fn names(context: &NodeContext) -> Arc<SnapshotCatalogue> {
-    // Try to catch up with the leader. If that fails, as on a partitioned node, answer from the
-    // local list, which may be stale.
-    let _ = tokio::time::timeout(
-        READ_INDEX_TIMEOUT + 4 * context.log.peer_status.longest_round_trip(),
-        read_index(&context.log),
-    )
-    .await;
-    context.snapshots.names.borrow().clone()
-}
-
-pub(crate) async fn list(context: &NodeContext) -> Response {
-    let names = names(context).await;
+/// Lists the named snapshots. Linearizable.
+pub(crate) async fn list(context: &NodeContext) -> Result<Response, Failure> {
+    read_index(&context.log).await?;
+    let names = context.snapshots.names.borrow().clone();
     let entries = names.iter().flat_map(|(name, named)| {
         let of = move |snapshot: Option<SnapshotMeta>, state| {
             snapshot.map(|snapshot| SnapshotEntry { info: info_of(name, &snapshot), state, held_by: None })
         };
         [of(named.current, SnapshotState::Committed), of(named.offered, SnapshotState::Spreading)].into_iter().flatten()
     });
-    Response::Snapshots(entries.collect())
+    Ok(Response::Snapshots(entries.collect()))
 }
 
 /// Lists which members hold which snapshots, according to the members' own reports. Fails unless
@@ -272,8 +262,17 @@ pub(crate) async fn get(context: &Arc<NodeContext>, request: &GetRequest) -> Res
     if !is_name(name) {
         return Err(invalid_name());
     }
-    let names = names(context).await;
+
+    // Without a leader, an older snapshot is still a valid start for a reader that follows the log.
+    // But only a node that has caught up knows that a snapshot does not exist.
+    let patience = READ_INDEX_TIMEOUT + 4 * context.log.peer_status.longest_round_trip();
+    let is_current = matches!(tokio::time::timeout(patience, read_index(&context.log)).await, Ok(Ok(_)));
+    let names = context.snapshots.names.borrow().clone();
     let Some(snapshot) = names.get(name).and_then(|named| named.current) else {
+        if !is_current {
+            let message = format!("this node has no snapshot {name:?}, and no leader can tell whether there is one");
+            return Err(Failure::refused(ErrorCode::Unavailable, message));
+        }
         if let Some(id) = id {
             return Err(replaced(name, *id));
         }
