@@ -16,7 +16,7 @@ use crate::common::{Done, free_base_port, run, wait_for};
 
 /// Commands that fill the tables, each with a command that shows its effect. Lower levels refuse
 /// some of them. `@` stands for a name, and each gets one line as its input.
-const WRITES: [(&str, &str); 14] = [
+const WRITES: [(&str, &str); 18] = [
     ("append", "read"),
     ("cursor set @ 1", "cursor get @"),
     ("fence set 7", "fence get"),
@@ -31,6 +31,10 @@ const WRITES: [(&str, &str); 14] = [
     ("stream create @-table --compact", "read --stream @-table"),
     ("append --topic @-table --key k", "read --topic @-table"),
     ("append --stream @ --in 0s", "read --stream @"),
+    ("append --stream @-old", "read --stream @-old"),
+    ("stream trim @-old --before 1", "read --stream @-old"),
+    ("append --stream @-gone", "read --prefix @-gone"),
+    ("stream drop @-gone", "read --prefix @-gone"),
 ];
 
 fn typed(bare: &Bare, line: &str) -> Done {
@@ -88,7 +92,7 @@ fn record(program: &str, level: u32, golden: &str) {
     let end = typed(&bare, "append").expect(0).text();
     let (_, last) = end.trim().split_once("..").expect("a range");
     typed(&bare, &format!("--timeout 2s snapshot put state --offset {last}"));
-    typed(&bare, &format!("trim --before {last}")).expect(0);
+    typed(&bare, &format!("trim --force --before {last}")).expect(0);
     wait_for("the trim", || (!bare.path(1, "data/0000000000000001.seg").exists()).then_some(()));
     write_all("late");
 

@@ -92,6 +92,8 @@ mod local_bytes;
 #[cfg(feature = "all-tests")]
 mod lock;
 #[cfg(feature = "all-tests")]
+mod losses;
+#[cfg(feature = "all-tests")]
 mod minio;
 #[cfg(feature = "all-tests")]
 mod names;
@@ -135,6 +137,8 @@ mod trim;
 mod upgrade;
 #[cfg(feature = "all-tests")]
 mod wal;
+#[cfg(feature = "all-tests")]
+mod wide_topic;
 #[cfg(feature = "all-tests")]
 mod work;
 #[cfg(feature = "all-tests")]

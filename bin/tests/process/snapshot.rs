@@ -420,6 +420,18 @@ mod slow {
     }
 
     #[test]
+    fn a_node_without_a_leader_does_not_give_its_snapshots_as_those_of_the_cluster() {
+        let dev = Dev::start(2, &[]);
+        append(&dev, 10);
+        dev.put_snapshot("a", "5", b"state");
+        dev.kill(&dev.leader());
+
+        for action in [&["list"][..], &["get", "a"]] {
+            assert!(dev.run(&[&["--timeout", "500ms", "snapshot"], action].concat()).expect(3).stdout.is_empty());
+        }
+    }
+
+    #[test]
     fn a_node_that_was_away_is_given_the_file_and_a_damaged_one_is_replaced() {
         let mut dev = Dev::start(3, &[]);
         append(&dev, 100);

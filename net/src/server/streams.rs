@@ -60,7 +60,8 @@ pub(super) async fn serve<S: Service>(
         Some(StreamKind::Forward) => forward::relay(context, &caller, send, recv).await,
         Some(StreamKind::Subscribe) => match read_request(context, reading, recv, MAX_SUBSCRIBE_BYTES).await? {
             Message::Whole(bytes) => {
-                // bincode counts each offset at its width in memory, which the encoding may not reach.
+                // bincode counts each offset at its width in memory, which the encoding may not
+                // reach.
                 let request = wire::decode::<{ size_of::<u64>() * MAX_SUBSCRIBE_BYTES }, _>(&bytes)?;
                 serve_subscription(context, caller, shared, request, send).await;
             }

@@ -122,6 +122,8 @@ impl Protocol {
         context: &NodeContext,
     ) -> Protocol {
         let heartbeat = Duration::from_millis(context.local.config.raft.heartbeat_ms);
+        // Readers can open before the first turn, and must not take a trim for a gap.
+        context.storage.space.publish_losses(&replica, &replica.view());
         Protocol {
             replica,
             plane,

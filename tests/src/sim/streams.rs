@@ -21,6 +21,7 @@ use graven_replica::workers::archive::reader::RecordReadError;
 use graven_replica::workers::streams::directory::Entries;
 use graven_replica::workers::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::workers::streams::time_search::{TimeQuery, TimeSearch};
+use graven_replica::workers::streams::trim_time::last_time_before;
 use graven_replica::{Answer, LogOffset, Rejection, RequestId, StreamOffset};
 
 use crate::check::{Checked, violated};
@@ -76,7 +77,11 @@ impl Cluster {
             80..120 => StreamRequest::Change(StreamCommand::Touch(id)),
             120..160 => {
                 let before = StreamOffset(self.rng.below(stream.info.next_offset + 2));
-                StreamRequest::Change(StreamCommand::Trim { id, before, last_ms: None })
+                StreamRequest::Change(StreamCommand::Trim {
+                    id,
+                    before,
+                    last_ms: self.trim_time(node, &stream, before),
+                })
             }
             160..200 => {
                 let StreamRetention { keep, keep_bytes } = self.some_retention();
@@ -91,6 +96,13 @@ impl Cluster {
             self.append_together(node);
         }
         Ok(())
+    }
+
+    /// Looks up the time of the last record that a trim deletes, as the daemon does.
+    fn trim_time(&self, node: u64, stream: &Stream, before: StreamOffset) -> Option<u64> {
+        let process = self.node(node).process.as_ref().filter(|process| !process.replica.view().diverged)?;
+        let entries = &mut Entries::new(&process.records, LogOffset(process.replica.view().first_offset));
+        last_time_before(entries, stream, before).ok()?
     }
 
     /// Sends several appends at once. They often share an entry, which the archive may then split.
@@ -244,6 +256,7 @@ impl Cluster {
         let checker = &self.checkers.streams;
         checker.shows(node, view.readable_index, (id, end, stream.info.is_closed))?;
         checker.begins(node, view.readable_index, id, stream.first_offset().0)?;
+        checker.trimmed_at(node, view.readable_index, stream)?;
         let unread = |error: RecordReadError| match error {
             _ if self.damaged.as_ref().is_some_and(|it| it.is(node)) || self.may_lack_records(node, &error) => Ok(()),
             error => violated("P4", format!("node {node} cannot read stream {id}: {error:?}")),
@@ -260,6 +273,10 @@ impl Cluster {
                 Ok(found) => checker.found(stream, view.first_offset, (clock, query), found)?,
                 Err(error) => unread(error)?,
             }
+        }
+        match last_time_before(&mut Entries::new(&process.records, log_first), stream, StreamOffset(from)) {
+            Ok(found) => checker.found_trim_time(stream, view.first_offset, from, found)?,
+            Err(error) => unread(error)?,
         }
         let start = StreamStart::Offset(from);
         let mut cursor = match StreamCursor::open(&process.records, stream, log_first, start) {

@@ -177,8 +177,8 @@ impl Members {
         }
     }
 
-    /// The dropped streams of a prefix that had records at or after the log offset `from`. Call this
-    /// after [`Members::list`], so that each stream is in one of the two results.
+    /// The dropped streams of a prefix that had records at or after the log offset `from`. Call
+    /// this after [`Members::list`], so that each stream is in one of the two results.
     async fn dropped_since(&self, context: &NodeContext, from: LogOffset) -> Result<Vec<Loss>, Failure> {
         if !matches!(self.set, StreamSet::Prefix(_)) {
             return Ok(Vec::new());
@@ -317,7 +317,8 @@ impl SetFeed {
     async fn add_earlier_drops(&mut self) -> Result<(), Failure> {
         let dropped = self.members.dropped_since(&self.context, self.delivered).await?;
         if !dropped.is_empty() {
-            // The trims come first, so that each name gets one report, which a client can recognise.
+            // The trims come first, so that each name gets one report, which a client can
+            // recognise.
             self.locate().await?;
             self.cursor.add_drops(dropped);
         }

@@ -10,7 +10,8 @@
 //! - expired records that belong to no stream count as dead, so the archive frees their space.
 //!
 //! The entry has the kind `Trim`. Its body has 16 bytes, little-endian: 1 (`u32`), 1 (`u32`), and
-//! the first offset that has not expired (`u64`). A [`Loss`](crate::trims::losses::Loss) may follow.
+//! the first offset that has not expired (`u64`). A [`Loss`](crate::trims::losses::Loss) may
+//! follow.
 
 use graven_frame::{Frame, Kind};
 

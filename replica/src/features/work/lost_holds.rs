@@ -1,9 +1,9 @@
 //! Remembers the records that workers have lost, so that a late acknowledgement is told so.
 //!
 //! A cursor has only the newest hold of each unfinished record. Once the record has gone to another
-//! worker or to the dead letters, its cursor cannot tell a late acknowledgement from a repeated one.
-//! This memory can. It changes only answers, so it is in no checkpoint: a node that starts knows the
-//! losses since its checkpoint.
+//! worker or to the dead letters, its cursor cannot tell a late acknowledgement from a repeated
+//! one. This memory can. It changes only answers, so it is in no checkpoint: a node that starts
+//! knows the losses since its checkpoint.
 
 use graven_protocol::work::Report;
 
@@ -49,8 +49,8 @@ impl LostHolds {
         later.take_while(move |((of, _), _)| *of == hold).map(|((_, offset), stream)| (*offset, *stream))
     }
 
-    /// If `command` is an acknowledgement, adds the lost records that it names to `foreign`. `queue`
-    /// is the cursor after the command.
+    /// If `command` is an acknowledgement, adds the lost records that it names to `foreign`.
+    /// `queue` is the cursor after the command.
     pub(super) fn complete_ack(&self, command: &CursorCommand, queue: &WorkQueue, now_ms: u64, foreign: &mut Vec<u64>) {
         let CursorChange::Report { hold, offsets, report: Report::Ack } = &command.change else { return };
         let is_named = |offset: &StreamOffset| offsets.is_empty() || offsets.contains(offset);

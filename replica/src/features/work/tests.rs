@@ -1,5 +1,7 @@
 //! Cursors, groups and retention together, on a replica.
 
+mod growth;
+mod lost_holds;
 mod new_streams;
 mod order;
 mod pause;
@@ -348,7 +350,7 @@ fn a_stop_counts_neither_against_the_time_for_replays_nor_against_a_lease() {
     cluster.cursor(1, "billing", CursorChange::Create(StreamOffset(3)));
     let stream = cluster.node.replica.streams().get(1).expect("a stream").clone();
     let (retention, mark) = (stream.retention(), stream.mark());
-    let trim = PlannedTrim { id: 1, retention, read: StreamOffset::ZERO, mark, needs_sample: true };
+    let trim = PlannedTrim { id: 1, retention, read: StreamOffset::ZERO, mark, last_ms: None, needs_sample: true };
     cluster.submit(PlannedTrims(vec![trim]));
     cluster.take("billing");
     let mut cluster = cluster.stop_for(8 * DAY_MS);
@@ -363,7 +365,7 @@ fn records_for_replays_stay_while_the_disk_is_full() {
     cluster.cursor(1, "billing", CursorChange::Create(StreamOffset(3)));
     let stream = cluster.node.replica.streams().get(1).expect("a stream").clone();
     let (retention, mark) = (stream.retention(), stream.mark());
-    let trim = PlannedTrim { id: 1, retention, read: StreamOffset::ZERO, mark, needs_sample: true };
+    let trim = PlannedTrim { id: 1, retention, read: StreamOffset::ZERO, mark, last_ms: None, needs_sample: true };
     cluster.submit(PlannedTrims(vec![trim]));
     cluster.disk.full(Some(cluster.disk.used_bytes()));
     while cluster.node.append() {}

@@ -3,6 +3,7 @@
 //! Retention trims exactly the records that exceed it. A search by time finds the right record.
 
 mod compaction;
+mod trim_times;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,6 +54,8 @@ struct Known {
     inherited: usize,
     /// The first offsets after trims, with the indexes of their entries.
     trims: Vec<(u64, u64)>,
+    /// The times that trims have stored, with the indexes of their entries.
+    trim_times: Vec<(u64, u64)>,
     /// The highest timestamp in the head of the newest append, or in that of a fork's source.
     highest_ms: Option<i64>,
     has_asked_to_compact: bool,
@@ -62,6 +65,11 @@ impl Known {
     /// The first offset after the entry `index`.
     fn first(&self, index: u64) -> u64 {
         self.trims.iter().filter(|(at, _)| *at <= index).map(|(_, first)| *first).max().unwrap_or(0)
+    }
+
+    /// The time of the last trimmed record after the entry `index`, if a trim has stored one.
+    fn trimmed_ms(&self, index: u64) -> Option<u64> {
+        self.trim_times.iter().filter(|(at, _)| *at <= index).map(|(_, ms)| *ms).max()
     }
 }
 
@@ -174,12 +182,16 @@ impl Streams {
                 10 => drop(from.take(8)?),
                 12 => from.skip_varints(6)?,
                 14 => from.skip_varints(5)?,
-                8 | 9 | 15 | 17 => {
+                17 => {
+                    let known = self.streams.get_mut(&id)?;
+                    known.trims.push((index, from.number(8)?));
+                    known.trim_times.push((index, from.number(8)?));
+                }
+                8 | 9 | 15 => {
                     let first = from.number(8)?;
                     from.take(match what {
                         9 => 32,
                         15 => 40,
-                        17 => 8,
                         _ => 0,
                     })?;
                     self.streams.get_mut(&id)?.trims.push((index, first));
@@ -208,6 +220,7 @@ impl Streams {
             };
             parent.forks += 1;
             new.highest_ms = parent.highest_ms;
+            new.trim_times.extend(parent.trimmed_ms(index).map(|ms| (0, ms)));
             new.records = parent.records[..offset as usize].to_vec();
             new.records.extend((bytes > 0).then(|| {
                 let cut = &parent.records[offset as usize];

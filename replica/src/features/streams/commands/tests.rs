@@ -36,7 +36,10 @@ fn a_caller_without_room_can_replace_the_settings_of_its_topic_but_not_add_to_th
     let is_accepted = |value| {
         let mut validator = Validator { growth: STREAM_BYTES.limit, ..Validator::new(&streams) };
         let change = ChangeTopic { id, settings: Some(settings(value)), ..ChangeTopic::default() };
-        validator.topic(&by, TopicCommand::Change(change), &mut Vec::new()).is_ok()
+        let cursors = StreamCursors::default();
+        validator
+            .topic(&by, TopicCommand::Change(change), &mut GrowthBudget::new(&streams, &cursors), &mut Vec::new())
+            .is_ok()
     };
     assert_eq!(["100", "1000"].map(is_accepted), [true, false]);
 }

@@ -125,8 +125,8 @@ impl Streams {
         &self.recent_drops
     }
 
-    /// Notes a drop, if the committed change of the stream `id` to `row` is one. `topic` is the last
-    /// topic dropped so far, whose other partitions follow it.
+    /// Notes a drop, if the committed change of the stream `id` to `row` is one. `topic` is the
+    /// last topic dropped so far, whose other partitions follow it.
     pub(super) fn note_dropped(&mut self, id: u64, row: Option<&Stream>, topic: &mut Option<Arc<Stream>>) {
         if row.is_some_and(|row| !row.info.is_dropped) {
             return;

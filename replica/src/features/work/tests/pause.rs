@@ -24,7 +24,7 @@ impl Cluster {
         let place = LogPosition::of(LogOffset::ZERO);
         let mark = Mark { place, timestamp_ms: cluster.node.now.wall_ms, ..Mark::default() };
         let retention = cluster.node.replica.streams().get(1).expect("orders").retention();
-        let trim = PlannedTrim { id: 1, retention, read: StreamOffset::ZERO, mark, needs_sample: false };
+        let trim = PlannedTrim { id: 1, retention, read: StreamOffset::ZERO, mark, last_ms: None, needs_sample: false };
         cluster.submit(PlannedTrims(vec![trim]));
 
         for _ in 0..histories {
