@@ -132,6 +132,17 @@ async fn retention_stores_the_time_of_its_last_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_prefix_does_not_resume_after_a_record_whose_offset_another_one_has() {
+    let dev = Dev::start(1, &[]);
+    let client = connect(&dev.client).await;
+    append(&client, Some("acct/a")).await;
+    let other_ms = append(&client, Some("other")).await;
+
+    let refused = dev.run(&["--json", "read", "--prefix", "acct/", "--after", &format!("1-{}", other_ms - 1)]);
+    assert_eq!(refused.expect(4).error()["code"], "conflict");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_stream_is_a_loss_for_its_prefix_and_a_gap_for_the_log() {
     let mut bare = Bare::made(1, &["wal.segment_bytes=64K"]);
     bare.start_all();

@@ -292,8 +292,12 @@ impl Read<'_> {
     /// open feed of that source.
     async fn has_had(&self, id: RecordId, feed: &OwnFeed) -> Result<bool, Failure> {
         let has_offset = |entry: &Header| (entry.base_offset..entry.next_offset()).contains(&id.offset);
-        if let Some(entry) = self.find(StreamStart::Offset(id.offset), id.offset, has_offset).await? {
-            return Ok(entry.timestamp_ms == id.timestamp);
+        match self.find(StreamStart::Offset(id.offset), id.offset, has_offset).await {
+            Ok(Some(entry)) => return Ok(entry.timestamp_ms == id.timestamp),
+            Ok(None) => {}
+            // A resumed read opens beyond the end too. This search has asked the leader.
+            Err(failure) if failure.code == ErrorCode::OutOfRange => return Ok(false),
+            Err(failure) => return Err(failure),
         }
 
         // The record `id` is gone. Reject the position if a record with a later timestamp has the

@@ -326,11 +326,14 @@ impl SetFeed {
     }
 
     /// Whether one of the subscribed streams may have had a record with this offset and timestamp
-    /// that has since been removed. Always true for a prefix subscription, because the record may
-    /// have been in a dropped stream.
+    /// that has since been removed. The record of a prefix may have been in a dropped stream, so
+    /// only another record in its place rules that out.
     pub(crate) async fn may_have_had(&self, log_offset: LogOffset, timestamp_ms: u64) -> Result<bool, Failure> {
         if matches!(self.members.set, StreamSet::Prefix(_)) {
-            return Ok(true);
+            let records = self.context.storage.records.clone();
+            let read = move |_: &StreamReads| Waiter::Hurried.run(|| records.frame_at(log_offset));
+            let frame = self.reads.spawn(log_offset, read).result().await?.ok().flatten();
+            return Ok(frame.is_none_or(|frame| frame.header().timestamp_ms == timestamp_ms));
         }
 
         let horizon = LogOffset(self.context.log.view.borrow().next_offset);
