@@ -234,7 +234,7 @@ class Oracle:
         if has_lost_cursor or any(record.is_removed(Removal.ROLLBACK) for record in got):
             codes.add("conflict")
         # An HTTP response that has begun can fail only by being cut.
-        if codes or answer.is_disturbed:
+        if codes or answer.is_disturbed or any(record.removals for record in missed):
             codes.add("cut")
 
         if answer.error == "hangs":
