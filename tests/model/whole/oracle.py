@@ -129,12 +129,20 @@ class Oracle:
         if cause is Removal.COMPACTION:
             # A reader that cannot have the key misses no deletion.
             value = next(other for other in self.history.records if other.key == DELETED_KEY)
-            has_resumed = read.resumes and value not in self.asked_for()
-            return not has_resumed and value not in got
+            return value not in got and not self.resumes_after(value)
 
         # The time of the log's trim concerns only the readers of the log, and a drop leaves no time.
         has_time = (cause is Removal.STREAM_TRIM or read.source is Source.LOG) and record not in self.history.untimed
         return read.start is Start.TIME and not has_time and record.is_removed(cause, before=read.began)
+
+    def resumes_after(self, value: Record) -> bool:
+        read = self.read
+        asked = self.asked_for()
+        earlier = [record for record in self.source_records() if record.stream == value.stream and record not in asked]
+        if read.start is Start.CURSOR and not read.is_single:
+            # A log offset before all that remains of a partition sets its cursor to the beginning.
+            return any(not record.is_removed(Removal.COMPACTION) for record in earlier)
+        return read.resumes and value in earlier
 
     def true_errors(self, missed: list[Record]) -> set[str]:
         """The codes that tell of a loss among the `missed` records."""
