@@ -193,7 +193,7 @@ fn notes_say_what_trims_and_compaction_may_have_taken() {
     assert!(!notes(&read).contains("trimmed") && !notes(&info).contains("compaction"));
 
     dev.run(&["stream", "trim", "users", "--before", "1"]).expect(0);
-    assert!(notes(&read).contains("before offset 1 were trimmed"));
+    assert!(dev.run(&read).expect(4).stderr.contains("begins at offset 1"));
     dev.run(&["stream", "set", "users", "--compact", "--keep", "log"]).expect(0);
     assert!(notes(&info).contains("compaction has removed"));
 }
