@@ -235,6 +235,8 @@ class Model:
     stored: set[int] = field(default_factory=set)
     # The serial numbers of the records of dropped streams, of which forks may still have some.
     dropped: set[int] = field(default_factory=set)
+    # The serial number of the last record of each dropped stream, by name.
+    dropped_ends: dict[str, int] = field(default_factory=dict)
     # Serial numbers: a trim of the log has removed all earlier records, or the log's retention may have.
     log_trimmed: int = 0
     log_removable: int = 0
@@ -254,6 +256,7 @@ class Model:
     def drop(self, topic: Topic) -> None:
         del self.topics[topic.name]
         self.dropped |= {record.serial for stream in topic.partitions for record in stream.records}
+        self.dropped_ends |= {stream.name: stream.records[-1].serial for stream in topic.partitions if stream.records}
         for name in topic.groups:
             self.groups[name].founder = None
 

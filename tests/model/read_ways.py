@@ -79,12 +79,13 @@ def by_cut_command(world: World, options: Options, cut_after: int, *more: str) -
 def by_events(world: World, options: Options, random: Random, last_trimmed: int = -1) -> Reply:
     """Reads as a browser does: it repeats the request with the last event's id, until it gets 204.
 
-    That id is a bare log offset. So a request that resumes before the record at `last_trimmed` is told of the trim, as
-    the manual says.
+    The id of a record is a bare log offset. So a request that resumes with it before the record at `last_trimmed` is
+    told of the trim, as the manual says, and the reader skips that trim.
     """
     path = f"/v1/log?live=sse&{urlencode(options)}"
     headers: dict[str, str] = {}
     lines: list[str] = []
+    is_told = False
     cuts = [random.randint(1, 12) for _ in range(CUTS)]
 
     for _ in patiently(Rule.OPTIONS, f"the end of {path}"):
@@ -95,10 +96,14 @@ def by_events(world: World, options: Options, random: Random, last_trimmed: int 
             response = connection.getresponse()
             if response.status == 204:
                 break
+            last_id = headers.get("last-event-id", "")
+            if response.status == 410 and last_id.isdigit() and int(last_id) < last_trimmed and not is_told:
+                is_told = True
+                path += "&skip_trimmed=true"
+                continue
             if response.status != 200:
                 return failure(response.read())
 
-            is_told = int(headers.get("last-event-id", str(last_trimmed)).split("@")[0]) < last_trimmed
             for event in itertools.islice(events_of(response), cuts.pop() if cuts else None):
                 headers["last-event-id"] = event["id"]
                 if "data" in event and not (is_told and "trimmed" in json.loads(event["data"])):

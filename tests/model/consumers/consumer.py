@@ -149,10 +149,8 @@ class Consumer(ABC):
                 self.missed.append(entry)
 
     def may_skip_silently(self, entry: Entry) -> bool:
-        """Dead records are gaps in the log. A prefix reports a drop only to connected readers."""
-        if self.source.kind == "log":
-            return entry.is_trimmed_from_stream or entry.is_dropped
-        return self.source.kind == "prefix" and entry.is_dropped
+        """Dead records are gaps in the log."""
+        return self.source.kind == "log" and (entry.is_trimmed_from_stream or entry.is_dropped)
 
     def on_trimmed(self, to: int, stream: str | None = None) -> None:
         def is_covered(entry: Entry) -> bool:

@@ -106,6 +106,9 @@ def check_resume(world: World, caller: Caller, selection: str, members: list[Str
         check_described_first(world, stream)
     # The model does not know the dead letters among the streams of a prefix.
     has_lost = any(offset < stream.first for stream, offset in unread.items()) or "/failed" in told_in(reply)
+    if selection.startswith("prefix="):
+        dropped = world.model.dropped_ends.items()
+        has_lost |= any(f"prefix={name}".startswith(selection) and last > position.serial for name, last in dropped)
     require(has_lost and reply.code != "conflict", Rule.RESUMES, f"{what} has missed nothing, but got {reply}")
     check_skipping(world, caller, [selection, start, "skip_trimmed=true"], unread)
 
