@@ -4,7 +4,7 @@ import copy
 import time
 from collections import defaultdict
 
-from rules import PATIENCE_S, Rule, Violation, patiently
+from rules import PATIENCE_S, Rule, Violation
 from whole.history import History, end_label
 from whole.oracle import Fault, Oracle
 from whole.readers import Reader, reader_of
@@ -105,16 +105,21 @@ class Audience:
             reader.is_released.set()
         history.write_ends()
 
-        try:
-            for _ in patiently(Rule.WHOLE, "the readers"):
-                if all(reader.is_done.is_set() for reader in self.oracles):
-                    break
-        except Violation:
-            self.world.log("some readers hang")
-
+        self.await_ends()
         history.observe_compaction()
         for reader in self.oracles:
             self.judge(reader)
+
+    def await_ends(self) -> None:
+        """Waits until all readers have ended, or none has delivered a record for a long time."""
+        progress = -1
+        deadline = time.monotonic() + PATIENCE_S
+        while time.monotonic() < deadline and not all(reader.is_done.is_set() for reader in self.oracles):
+            time.sleep(0.05)
+            delivered = sum(len(reader.answer.labels) for reader in self.oracles)
+            if delivered > progress:
+                progress = delivered
+                deadline = time.monotonic() + PATIENCE_S
 
     def judge(self, reader: Reader) -> None:
         if reader.exception:
