@@ -77,7 +77,7 @@ fn a_failed_batch_comes_back_singly_and_its_late_worker_finishes_nothing() {
         let (hold, offsets) = cluster.next(3);
         assert_eq!(offsets, expected);
         cluster.report(hold, &[], Report::Ack);
-        assert_eq!(cluster.report(late, &[2], Report::Ack).is_empty(), offsets[0] >= 2);
+        assert_eq!(cluster.report(late, &[2], Report::Ack), [2]);
     }
 }
 
