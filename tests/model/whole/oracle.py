@@ -179,6 +179,9 @@ class Oracle:
         has_end = not read.follows and read.port in (COMMAND, HTTP)
         wanted = [record for record in asked if not self.is_before_start(record, asked)]
         missed = [record for record in wanted if record not in got and not (has_end and record.moment > read.opened)]
+        if has_end and answer.error == "conflict":
+            # A replay reads on to a later end if compaction has passed its own, and so needs the later tombstones.
+            missed += [record for record in wanted if record.label == TOMBSTONE and record not in got]
         if answer.count is not None and not answer.error:
             yield from self.judge_count(answer.count, asked, [it for it in missed if it.moment < read.began])
             missed = [record for record in missed if record.removals]

@@ -133,10 +133,11 @@ class CommandReader(Reader):
         return command + ["--follow"] * read.follows + ["--skip-trimmed"] * read.skips_trimmed
 
     def labels(self) -> Labels:
+        # In the test's own process group, a stopped process could earn that group a SIGHUP.
         with (
             tempfile.TemporaryFile() as stderr,
             subprocess.Popen(
-                self.command(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr
+                self.command(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr, start_new_session=True
             ) as process,
         ):
             self.process = process
