@@ -51,7 +51,8 @@ impl LocalStream {
     /// Waits for the next item. `None` when the node has stopped.
     ///
     /// # Errors
-    /// This node cannot read its log at this position.
+    /// This node cannot read its log at this position; `trimmed` if a trim has deleted unread
+    /// records. A program that accepts that loss calls this again, and gets the remaining records.
     ///
     /// # Cancel safety
     /// Cancel-safe: no item is lost.
@@ -76,7 +77,10 @@ impl LocalStream {
                 FeedItem::Trimmed { from, to } if self.feed.is_gap(from) => {
                     Some(Ok(Item::Progress { next_offset: to }))
                 }
-                FeedItem::Trimmed { from, to } => Some(Ok(Item::Trimmed { from, to })),
+                FeedItem::Trimmed { from, to } => {
+                    let message = format!("the offsets {from} to {} were trimmed before they were read", to - 1);
+                    Some(Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", to).into()))
+                }
                 FeedItem::Progress { next_offset } => Some(Ok(Item::Progress { next_offset })),
                 FeedItem::CaughtUp { next_offset } => Some(Ok(Item::CaughtUp { next_offset })),
                 FeedItem::Done => None,
