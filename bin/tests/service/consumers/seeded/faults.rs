@@ -19,7 +19,7 @@ use super::group::{Group, Mode};
 use super::ledger::{BATCH, Source};
 use super::relay::Network;
 use super::{Round, TIMEOUT};
-use crate::common::{PATIENCE, connect, pause, signal, wait_for};
+use crate::common::{PATIENCE, pause, signal, wait_for};
 use crate::findings::locked;
 use crate::service_seconds;
 
@@ -277,7 +277,7 @@ impl<'a> Operator<'a> {
         drop(writer);
         self.await_groups(|group| group.mode == Mode::Steady);
 
-        let mut writer = locked(&self.round.writer);
+        let writer = locked(&self.round.writer);
         self.cluster.kill_all();
         locked(&self.round.ledger).on_restore(first_lost);
         self.cluster.put_cold_copy_back();
@@ -285,15 +285,11 @@ impl<'a> Operator<'a> {
         sleep(TIMEOUT);
         self.cluster.start_all();
 
-        self.admin = self.round.runtime.block_on(connect(&self.cluster.client_file()));
-        writer.client = self.admin.clone();
         locked(&self.round.ledger).on_new_history();
         drop(writer);
 
-        // A client from before the restore may treat the restored nodes as stale, so the manual
-        // says to restart it. Until then, a consumer may wait or fail, but must skip no new record.
+        // Each client goes on without a restart.
         self.await_records();
-        self.restart_steady_readers();
         self.await_groups(|group| group.mode == Mode::Steady);
     }
 
