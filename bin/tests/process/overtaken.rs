@@ -77,6 +77,22 @@ fn every_overtaken_read_reports_its_loss() {
 }
 
 #[test]
+fn a_stream_that_comes_and_goes_after_the_end_of_a_read_is_no_loss() {
+    let dev = Dev::start(1, &[SMALL_SEGMENTS]);
+    let input = format!("{}\n", "x".repeat(RECORD_BYTES)).repeat(RECORDS);
+    dev.run_with(&["append", "--stream", "s/kept"], input.as_bytes()).expect(0);
+
+    let mut child = dev.command(&["read", "--prefix", "s/"]).stdout(Stdio::piped()).spawn().expect("starts");
+    let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
+    assert!(!stdout.fill_buf().expect("read").is_empty());
+    dev.run_with(&["append", "--stream", "s/brief"], b"later\n").expect(0);
+    dev.run(&["stream", "drop", "s/brief"]).expect(0);
+
+    assert_eq!(stdout.lines().count(), RECORDS);
+    assert!(wait_for_exit(&mut child, PATIENCE).success());
+}
+
+#[test]
 fn the_gaps_of_a_dropped_stream_are_no_loss() {
     let dev = Dev::start(1, &[SMALL_SEGMENTS]);
     for record in ["a\n", "b\n"] {

@@ -401,12 +401,23 @@ impl SetFeed {
         })
     }
 
-    fn replace_streams(&mut self, Listing { streams, dropped }: Listing) {
+    fn replace_streams(&mut self, Listing { mut streams, mut dropped }: Listing) {
         let listed: HashSet<u64> = streams.iter().map(|joined| joined.stream.info.id).collect();
         self.partitions = partitions_of(&streams);
         self.cursor.remove(|id| !listed.contains(&id));
+        if self.knows_all_appends() {
+            let unread = self.cursor.pending_ids();
+            streams.retain(|joined| unread.contains(&joined.stream.info.id));
+            dropped.clear();
+        }
         self.cursor.add_drops(dropped);
         self.cursor.update(streams, self.horizon);
+    }
+
+    /// Whether `cursor` knows every append before the read's end. Other streams then have no records
+    /// for this reader, so their trims and drops are no losses.
+    fn knows_all_appends(&self) -> bool {
+        self.horizon >= self.until
     }
 
     fn apply(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
@@ -431,6 +442,10 @@ impl SetFeed {
             self.partitions = changed.get(id).map_or(0, |topic| topic.partitions()).max(self.partitions);
         }
         self.cursor.remove(|id| dropped.contains(&id));
+        if self.knows_all_appends() {
+            let unread = self.cursor.pending_ids();
+            changed.retain(|id, _| unread.contains(id));
+        }
 
         let mut streams = Vec::new();
         for (id, stream) in changed {

@@ -113,6 +113,12 @@ impl SetCursor {
         self.members.len()
     }
 
+    /// The ids of the streams that may have unread records.
+    #[must_use]
+    pub fn pending_ids(&self) -> HashSet<u64> {
+        self.members.iter().map(|member| member.joined.stream.info.id).collect()
+    }
+
     /// Adds streams to the set, or updates their state.
     ///
     /// `horizon` is the log offset up to which the caller has reported all appends, in this call or
