@@ -34,7 +34,9 @@ impl RecordTimes {
     /// Takes samples on both sides of a waypoint, at which the log may be trimmed.
     pub(super) fn on_waypoint(&mut self, next_offset: LogOffset, timestamp_ms: u64) {
         for sample in self.newest.take().into_iter().chain([Sample { offset: next_offset, timestamp_ms }]) {
-            self.samples.pop_back_if(|last| last.offset == sample.offset);
+            if self.samples.back().is_some_and(|last| last.offset == sample.offset) {
+                self.samples.pop_back();
+            }
             self.samples.push_back(sample);
         }
 
