@@ -308,14 +308,6 @@ impl Read<'_> {
             return Ok(false);
         }
 
-        // The later record may belong to a stream outside the set. A set's start is a log offset.
-        if matches!(feed, OwnFeed::Set(_)) && *self.context.log.history.borrow() != 0 {
-            let newer = self.open(StreamStart::Time(newer_ms), &skipping_until(id.offset)).await?;
-            if newer.from <= id.offset {
-                return Ok(false);
-            }
-        }
-
         match feed {
             OwnFeed::Set(feed) => feed.may_have_had(LogOffset(id.offset), id.timestamp).await,
             OwnFeed::Stream(feed) => Ok(feed.may_have_had(StreamOffset(id.offset), id.timestamp)),
