@@ -79,6 +79,33 @@ def a_topic_is_not_read_as_a_stream(case: Case) -> None:
             next(items)
     assert texts(direct.topic(case.name, 0).read(cursor="c")) == ["last"]
 
+    # A node without a leader answers with 200, but the follower has not begun.
+    with socket.create_server((HOST, 0)) as leaderless:
+        leaderless.settimeout(PATIENCE_S)
+        client = case.client(f"http://{HOST}:{leaderless.getsockname()[1]}", *case.cluster.urls * 5)
+        item = client.stream(case.name).read(follow=True).submit("$next")
+        with leaderless.accept()[0] as connection:
+            connection.recv(1 << 16)
+            connection.sendall(b"HTTP/1.1 200 OK\r\ncontent-length: 13\r\n\r\nretry: 1000\n\n")
+        with raises("usage"):
+            item.result(PATIENCE_S)
+
+
+@scenario
+def a_late_acknowledgement_fails_although_another_worker_has_finished(case: Case) -> None:
+    proxy, client = case.proxied()
+    direct = case.client().stream(case.name)
+    direct.append("a")
+    tasks = client.stream(case.name).work("w", lease=SECOND, retry=SECOND / 100)
+    late = next(tasks)
+
+    proxy.is_down = True
+    next(direct.work("w")).ack()
+    proxy.is_down = False
+    with raises("conflict", ("refused", "unknown")):
+        late.ack()
+    tasks.leave_loop()
+
 
 @scenario
 def a_read_from_a_time_fails_for_later_trims(case: Case) -> None:

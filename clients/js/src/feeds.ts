@@ -76,7 +76,8 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
       connection.ticket.release();
       if (status === 204) return;
       source = checkedSource(source, headers);
-      hasBegun = true;
+      // An event stream has status 200 even if it only tells of an outage.
+      hasBegun ||= !hasEvents;
       const skipped = tombstones.onResponse(headers);
       if (skipped) skip(skipped);
       opened = performance.now();
@@ -84,6 +85,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
       const parser = new Parser(hasEvents);
       for (let chunk; (chunk = await connection.read(silenceMs)); ) {
         for (const { id, data } of parser.receive(chunk)) {
+          hasBegun ||= id !== undefined;
           if (data === undefined) {
             if (id !== undefined && mayResumeAt(id, query)) {
               query.lastEventId = id;

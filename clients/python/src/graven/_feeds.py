@@ -52,7 +52,8 @@ class Feed(Generic[T]):
         if self._source not in (None, source):
             raise Error("conflict", "the topic was dropped, or the cluster restored, during the read")
         self._source = source
-        self._has_begun = True
+        # An event stream has status 200 even if it only tells of an outage.
+        self._has_begun |= not self._has_events
         skipped = self.tombstones.on_response(response.headers)
 
         self._opened, self._has_items, self._refusal = time.monotonic(), False, None
@@ -76,6 +77,7 @@ class Feed(Generic[T]):
                 self._event[name] = value
             else:
                 event, self._event = self._event, {}
+                self._has_begun |= b"id" in event
                 if b"data" in event:
                     yield from self._on_line(event[b"data"], event[b"id"].decode())
                 elif b"id" in event and self._may_resume_at(event[b"id"].decode()):
