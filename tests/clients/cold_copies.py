@@ -56,6 +56,11 @@ class Application:
         self.consumer.leave_loop()
         assert texts(self.topic.read(cursor="c")) == ["new"] * 30
 
+        wide = self.client.topic(f"wide-{self.case.name}")
+        wide.create(partitions=2)
+        self.client.topic(f"wide-{self.case.name}", 1).append("new")
+        assert [texts(wide.read(cursor="c")) for _ in range(2)] == [["new"], []]
+
 
 def restart(cluster: Cluster) -> None:
     cluster.restart("n1")

@@ -147,6 +147,9 @@ pub(crate) async fn groups(by: &Admitted, parts: &Parts) -> Result<Response<Body
     if topic.is_some() == is_lagging {
         return Err(HttpError::usage("ask for the groups of a topic with ?topic=NAME, or else for ?lagging"));
     }
+    if is_lagging {
+        by.catch_up().await?;
+    }
 
     let mut lines = String::new();
     let mut after = String::new();

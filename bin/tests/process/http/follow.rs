@@ -173,6 +173,13 @@ fn followers_reconnect_while_there_is_no_leader() {
         let url = dev.url(1, path);
         std::thread::spawn(move || curl(&[&url]))
     });
+    let lists = ["/v1/cursors?lagging", "/v1/groups?lagging"].map(|path| {
+        let url = dev.url(1, path);
+        std::thread::spawn(move || curl(&[&url]))
+    });
+    for list in lists {
+        list.join().expect("no panic").expect(503);
+    }
     for reply in asked {
         let reply = reply.join().expect("no panic").expect(200);
         assert!(reply.head.contains("content-type: text/event-stream"), "{reply:?}");

@@ -202,8 +202,7 @@ impl Range {
 
         // A live read is complete only at an answer without events, so it needs its end in advance.
         if let Some(ms) = limits.until_ms.filter(|_| self.is_live && self.is_until_past) {
-            let search = SubscribeRequest { skip_trimmed: true, ..request.clone() };
-            let end = by.read(source, ReadPosition::At(StreamStart::Time(ms)), &search).await?.from;
+            let end = by.read(source, ReadPosition::At(StreamStart::Time(ms)), &request).await?.from;
             limits.until = Some(end.min(next));
         }
         request.until = limits.until.filter(|_| self.tail().is_none());

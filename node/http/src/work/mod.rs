@@ -58,6 +58,10 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     let streams = streams_of(by, &mut query).await?;
     let is_lagging = query.take("lagging").is_some();
     query.finish()?;
+    if is_lagging {
+        by.catch_up().await?;
+    }
+
     let stream = match streams {
         Some((_, Extent::Topic | Extent::Partition(_))) if is_lagging => {
             return Err(HttpError::usage("the parameter lagging is for all streams, not for a topic"));
@@ -188,8 +192,8 @@ pub(crate) async fn cursor(
 async fn offset_after(by: &Admitted, stream: &str, stream_id: Option<u64>, id: RecordId) -> Result<u64, HttpError> {
     // Without a restore, the stream's id already rules out other records.
     if stream_id.is_none() || by.node.history() != 0 {
-        let stream_id = if let Some(id) = stream_id { id } else { existing(by, stream).await?.id };
-        let source = ReadSource::Stream(stream_id);
+        // For a partition, `stream_id` is that of its topic.
+        let source = ReadSource::Stream(existing(by, stream).await?.id);
         by.run(&CheckPosition { source, offset: id.offset, timestamp_ms: id.timestamp }).await?;
     }
     Ok(id.offset.saturating_add(1))
