@@ -217,15 +217,14 @@ impl Consumer {
     /// results of each record are stored exactly once. Needs [`manual`](ConsumerBuilder::manual).
     ///
     /// It waits out an outage. If the consumer has lost its lock, it waits until it has the lock
-    /// again, or until a successor has moved the cursor. Each partition with deliveries takes one
-    /// of the transaction's 1,024 names. The stream's id is checked just before the transaction, so
-    /// a stream that is dropped and created again in that moment goes unnoticed.
+    /// again, or until a successor has moved the cursor. The stream's id is checked just before the
+    /// transaction, so a stream that is dropped and created again in that moment goes unnoticed.
     ///
     /// # Errors
     /// If a line of `transaction` is refused, as [`Client::transact`](super::Client::transact). The
-    /// deliveries then stay uncommitted, and `next` fails until this call or [`Consumer::commit`] has
-    /// committed them. Otherwise as [`Consumer::next`];
-    /// `usage` without `manual`, and for the whole log, whose cursors no transaction can move.
+    /// deliveries then stay uncommitted, and `next` fails until this call or [`Consumer::commit`]
+    /// has committed them. Otherwise as [`Consumer::next`]; `usage` without `manual`, and for the
+    /// whole log, whose cursors no transaction can move.
     ///
     /// # Cancel safety
     /// Once the future was polled, dropping it does not stop the transaction. Calling this again
@@ -267,7 +266,8 @@ impl Consumer {
 
     /// Stores the position after the records that are done, and releases the lock. The last
     /// delivery is not done, unless the program has committed it. Dropping a consumer begins the
-    /// same in the background, but that needs the runtime to go on: call this before `main` returns.
+    /// same in the background, but that needs the runtime to go on: call this before `main`
+    /// returns.
     ///
     /// # Errors
     /// `timeout` if the position was not stored within the client's timeout; otherwise the error
@@ -302,7 +302,8 @@ impl Consumer {
     /// Lets the client's tasks run, after the program has run for `elapsed`. A move of the cursor
     /// takes several round trips, so it gets up to a tenth of that time.
     async fn give_turn(&mut self, elapsed: Duration) {
-        // Noted first, so that a call that is cancelled here does not make the next one yield again.
+        // Noted first, so that a call that is cancelled here does not make the next one yield
+        // again.
         self.turns.on_turn();
         tokio::task::yield_now().await;
         if self.changes.borrow().is_storing {

@@ -153,7 +153,8 @@ impl Source {
         Ok(self.subscribe(Begin::First).await?.from())
     }
 
-    /// Opens a subscription. The opening ends with the timeout, even if the subscription is endless.
+    /// Opens a subscription. The opening ends with the timeout, even if the subscription is
+    /// endless.
     pub(super) async fn subscribe(&self, begin: Begin<'_>) -> Result<Subscription, Failure> {
         let mut options = self.options.clone();
         let mut partitions = Vec::new();

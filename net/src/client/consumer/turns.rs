@@ -1,7 +1,7 @@
 //! Gives the client's tasks time to run between two records.
 //!
-//! A buffered record is returned without a wait. On a runtime with one thread, a handler that blocks
-//! would therefore keep the cursor from moving, and the connections from answering.
+//! A buffered record is returned without a wait. On a runtime with one thread, a handler that
+//! blocks would therefore keep the cursor from moving, and the connections from answering.
 
 use std::time::Duration;
 

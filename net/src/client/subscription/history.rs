@@ -68,8 +68,8 @@ impl History {
         let since = since.map(|(history, next)| ReaderPosition { history, next });
         let state = describe(&self.client, node, &self.source, since).await?;
         if state.is_some_and(|state| Some(state.history) == self.id) {
-            // This finds only a copy that nobody has marked, which is not worth an outage: the record
-            // may be in a bucket that does not answer.
+            // This finds only a copy that nobody has marked, which is not worth an outage: the
+            // record may be in a bucket that does not answer.
             match timeout(BEST_EFFORT, self.check_last(node)).await {
                 Ok(Err(failure)) if failure.code == ErrorCode::Conflict => return Err(failure),
                 _ => {}
@@ -110,7 +110,8 @@ impl History {
 }
 
 impl Source {
-    /// The request that fails with `conflict` unless this source has, or has had, the record `last`.
+    /// The request that fails with `conflict` unless this source has, or has had, the record
+    /// `last`.
     pub(crate) fn position_check(&self, last: RecordId) -> CheckPosition {
         CheckPosition { source: self.for_positions().whole(), offset: last.offset, timestamp_ms: last.timestamp }
     }

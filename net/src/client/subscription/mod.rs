@@ -10,9 +10,9 @@
 //! | makes no progress for the client's timeout | `unavailable` | [`super::resume`] |
 //!
 //! Each subscription has a [task](pump) that reads frames, verifies them, and sends them over a
-//! channel with a size limit in bytes. While the channel is full, the task does not read its stream,
-//! and QUIC's flow control stops the node. After a lost connection, the task continues at the next
-//! offset, on any node. [`position`] maintains these invariants:
+//! channel with a size limit in bytes. While the channel is full, the task does not read its
+//! stream, and QUIC's flow control stops the node. After a lost connection, the task continues at
+//! the next offset, on any node. [`position`] maintains these invariants:
 //!
 //! - exactly the offsets `[from, until)` are delivered, in order, except for ranges reported by an
 //!   [`Item::Trimmed`], and gaps that an [`Item::Progress`] passes;
@@ -146,9 +146,9 @@ impl Subscription {
         self.stream_id
     }
 
-    /// The offset after the last tombstone that compaction is known to have removed; `None` if there
-    /// is none. With [`SubscribeOptions::skip_trimmed`], the reader may keep a deleted key if this is
-    /// beyond the offset at which it has resumed, or if it grows.
+    /// The offset after the last tombstone that compaction is known to have removed; `None` if
+    /// there is none. With [`SubscribeOptions::skip_trimmed`], the reader may keep a deleted key if
+    /// this is beyond the offset at which it has resumed, or if it grows.
     #[must_use]
     pub fn tombstones_end(&self) -> Option<u64> {
         Some(self.removed.end.load(Ordering::Relaxed)).filter(|end| *end > 0)
@@ -194,8 +194,8 @@ impl Drop for Subscription {
 }
 
 impl Client {
-    /// Opens a subscription, and returns when a node has accepted it. With `health`, no later outage
-    /// ends the subscription, and it reports each one there.
+    /// Opens a subscription, and returns when a node has accepted it. With `health`, no later
+    /// outage ends the subscription, and it reports each one there.
     pub(super) async fn open_subscription(
         &self,
         source: Source,

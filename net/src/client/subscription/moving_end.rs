@@ -21,7 +21,8 @@ pub(super) struct MovingEnd {
 }
 
 impl MovingEnd {
-    /// `None` unless `options` ask for a moving end. Their `until` then defaults to the present end.
+    /// `None` unless `options` ask for a moving end. Their `until` then defaults to the present
+    /// end.
     pub(super) async fn begin(
         client: &Client,
         source: &Source,

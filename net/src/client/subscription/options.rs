@@ -30,9 +30,9 @@ pub struct SubscribeOptions {
     ///
     /// After a lost connection, a leader must confirm that the read need not be extended.
     pub moving_end: bool,
-    /// Fail with `conflict` for every removed tombstone after the start: also if the start is a time
-    /// or the last records, and also with `skip_trimmed`. By default, only a reader that may have
-    /// the deleted key fails: one that starts at an offset, or that has received records.
+    /// Fail with `conflict` for every removed tombstone after the start: also if the start is a
+    /// time or the last records, and also with `skip_trimmed`. By default, only a reader that may
+    /// have the deleted key fails: one that starts at an offset, or that has received records.
     pub check_tombstones: bool,
     /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
     pub window_bytes: usize,

@@ -199,8 +199,8 @@ impl Pump {
         self.leaderless_since = None;
     }
 
-    /// Handles a heartbeat of a node that has sent all its records. It is progress only if that node
-    /// would get new ones. Leaves a node without a leader early enough to try the others.
+    /// Handles a heartbeat of a node that has sent all its records. It is progress only if that
+    /// node would get new ones. Leaves a node without a leader early enough to try the others.
     fn on_idle(&mut self, link: &Link) -> Result<(), End> {
         if self.resume.pinned.is_some() || link.view.borrow().leader.is_some() {
             self.on_progress();
@@ -228,7 +228,8 @@ impl Pump {
             moving_end.next_end(node, end).await.or_else(|failure| tombstones.maybe_accept(failure).map(|()| None))?;
         let Some(next_end) = next_end else { return Ok(None) };
 
-        // A set's node may have reported progress beyond `end`, but has sent no records from there on.
+        // A set's node may have reported progress beyond `end`, but has sent no records from there
+        // on.
         if position.has_gaps {
             position.next = Some(end);
         }

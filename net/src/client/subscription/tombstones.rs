@@ -1,9 +1,9 @@
 //! Notices that compaction has removed a tombstone before the reader has reached it, so that the
 //! reader may keep a deleted key.
 //!
-//! A node notices that while the reader is connected. For the time before, the client asks each node
-//! that it subscribes at. Only that node's files matter: a lagging node may still have values and
-//! tombstones that the leader has removed.
+//! A node notices that while the reader is connected. For the time before, the client asks each
+//! node that it subscribes at. Only that node's files matter: a lagging node may still have values
+//! and tombstones that the leader has removed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -4,8 +4,8 @@
 //! it has its first record or has caught up.
 //!
 //! One stream of a set may be trimmed far beyond the first records of the others. The read resumes
-//! by a log offset, and the node then cannot tell such an earlier trim from a new one. So the client
-//! has them reported before its first record, and ignores the same reports later.
+//! by a log offset, and the node then cannot tell such an earlier trim from a new one. So the
+//! client has them reported before its first record, and ignores the same reports later.
 
 use std::collections::HashMap;
 use std::ops::Range;

@@ -414,8 +414,8 @@ impl SetFeed {
         self.cursor.update(streams, self.horizon);
     }
 
-    /// Whether `cursor` knows every append before the read's end. Other streams then have no records
-    /// for this reader, so their trims and drops are no losses.
+    /// Whether `cursor` knows every append before the read's end. Other streams then have no
+    /// records for this reader, so their trims and drops are no losses.
     fn knows_all_appends(&self) -> bool {
         self.horizon >= self.until
     }

@@ -244,7 +244,8 @@ async fn print_to_end(mut reading: Reading<'_>, source: &Source<'_>) -> CliResul
         () = passed(follows_until) => true,
     };
 
-    // Records from before the `--until` time may still be in transit, so read up to the present end.
+    // Records from before the `--until` time may still be in transit, so read up to the present
+    // end.
     if is_time_up {
         reading.stop = Some(Source::find(client, args, args.leader_for_end(), reading.global).await?.offsets.end);
         reading.patience = Some(reading.global.timeout);
