@@ -133,12 +133,12 @@ fn readers_of_a_part_are_told_what_compaction_has_removed() {
     graven(&dev, "read --topic users --from 1 --strict", "").expect(4);
 
     let get = |query| curl(&[&dev.url(1, &format!("/v1/log?topic=users&{query}"))]);
-    for query in ["from=1", "offsets=1", "from=1&skip_trimmed=true&strict=true", "from=1&live=sse&lastEventId=0"] {
+    for query in ["from=1", "offsets=1", "from=1&skip_trimmed=true&strict=true", "live=sse&until=end&lastEventId=0"] {
         assert!(get(query).expect(409).json()["error"]["details"]["tombstones_end"].is_u64(), "{query}");
     }
     assert!(get("from=1&skip_trimmed=true").expect(200).head.contains("graven-tombstones-end: 2"));
     assert!(get("offsets=1&skip_trimmed=true").expect(200).head.contains("graven-warning"));
-    for query in ["from=2", "from=-3", "from=@-1h", "strict=true", "live=sse&until=end&lastEventId=0"] {
+    for query in ["from=2", "from=-3", "from=@-1h", "strict=true"] {
         get(query).expect(200);
     }
 

@@ -150,19 +150,19 @@ impl Range {
     }
 
     /// The version up to which removed tombstones do not concern the reader. `None` if no removal
-    /// does, or if the node cannot tell.
+    /// does.
     fn tombstones_baseline(&self) -> Option<u64> {
         if !self.is_strict() || matches!(self.from, From::Start | From::Offset(0)) {
             return None;
         }
 
-        // A start at `offsets` is checked for each partition. The log offset at which such a read
-        // continues does not say which tombstones its reader needs.
-        if self.source.has_offsets() && self.after.is_none() && self.strict.is_none() {
-            return None;
-        }
+        // A start at `offsets` is checked for each partition.
+        let is_checked_apart = self.source.has_offsets() && self.after.is_none() && self.strict.is_none();
         match (self.resumed, self.origin) {
             (Some(EventId::Full(_, baseline)), _) => Some(baseline.tombstones_version),
+            // This id does not say when the read began, so any removal may have come later.
+            (Some(EventId::Bare(_)), _) => Some(0),
+            _ if is_checked_apart => None,
             (_, From::Start | From::Offset(0)) => None,
             (_, From::Offset(_) | From::End) => Some(0),
             (_, From::Last(_) | From::Time(_)) => self.strict.map(|_| 0),
@@ -352,7 +352,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
 
         let mut events = RangeBody::new(by, &range, opened, position);
         events.endless = limits.is_unbounded().then(|| (Arc::clone(&port.live), port.live.followers.enter()));
-        if range.is_strict() && !range.source.has_offsets() {
+        if range.is_strict() {
             events.earlier_tombstones = removed.as_ref().map(|removed| removed.tombstones).unwrap_or_default();
         }
         (EVENTS, events.into_body_after(Some(Bytes::from_static(BEGIN))))
