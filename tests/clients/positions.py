@@ -117,6 +117,10 @@ def a_read_from_a_time_fails_for_later_trims(case: Case) -> None:
     assert texts(topic.read(start="@-1h", skip_trimmed=report)) == ["first", LARGE, "last"]
     assert gaps.codes == ["trimmed"]
 
+    gaps, report = case.gaps()
+    assert texts(topic.read(start="@-1h", cursor="c", skip_trimmed=report)) == ["first", LARGE, "last"]
+    assert set(gaps.codes) == {"trimmed"}
+
 
 @scenario
 def a_read_or_list_without_an_answer_is_unavailable(case: Case) -> None:

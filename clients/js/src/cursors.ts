@@ -3,7 +3,7 @@
 import { abortable, CLEANUP_MS, within } from "./aborts.js";
 import { IN_FLIGHT_MAX } from "./admission.js";
 import { GravenError, hasCode } from "./errors.js";
-import { BUSY_MAX_MS, feed, type FeedOptions, type Trimmed } from "./feeds.js";
+import { BUSY_MAX_MS, feed, type FeedOptions, reporter, type Trimmed } from "./feeds.js";
 import { type RecordLine, StoredRecord } from "./records.js";
 import { type Nodes, type Query, type Request, segment } from "./requests.js";
 import { wholeTopic } from "./writer.js";
@@ -47,7 +47,12 @@ export class CursorReader {
 
   async *read({ from, ...query }: Query, options: FeedOptions): AsyncGenerator<StoredRecord, void> {
     const { signal } = options;
-    const found = await this.#create({ from }, { signal, isRead: true });
+    const found = await this.#create({ from }, { signal, isRead: true }).catch(async (error: unknown) => {
+      if (!options.skipTrimmed || !hasCode(error, "trimmed")) throw error;
+      const offsets = await this.#create({ from, skip_trimmed: "true" }, { signal, isRead: true });
+      reporter(options)(error);
+      return offsets;
+    });
     found.forEach((offset, at) => {
       if (offset !== null) this.#stored.set(Number(this.target.partition ?? at), offset);
     });

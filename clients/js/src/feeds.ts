@@ -32,6 +32,11 @@ export interface FeedOptions {
   onSkipped?: (trimmed: Trimmed) => void;
 }
 
+/** The function that tells the program of a loss that it has accepted. */
+export function reporter({ skipTrimmed }: FeedOptions): (skipped: GravenError) => void {
+  return typeof skipTrimmed === "function" ? skipTrimmed : warn;
+}
+
 /** Unread records before the offset `to` were trimmed. */
 export type Trimmed = { to: number; partition?: number };
 
@@ -45,7 +50,7 @@ interface Item extends Member {
 /** Yields the JSON of each item. Changes `query` to the position at which the read resumes. */
 export async function* feed<T>(nodes: Nodes, path: string, query: Query, options: FeedOptions): AsyncGenerator<T> {
   const { signal, strict, skipTrimmed } = options;
-  const report = typeof skipTrimmed === "function" ? skipTrimmed : warn;
+  const report = reporter(options);
   const tombstones = new TombstoneCheck(query, strict);
   const hasEvents = query.live !== undefined || "watch" in query;
   const kind = hasEvents ? "follow" : "call";

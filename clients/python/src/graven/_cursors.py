@@ -88,7 +88,14 @@ class CursorReader(Reader[Record]):
         await transport.finish(cleanup for cleanup in list(transport.cleanups) if cleanup.subject == self._path)
 
         query = {**self._target, "from": self._feed.query["from"]}
-        found = await transport.send(Request("POST", self._path, query, self._on_opened, is_read=True))
+        try:
+            found = await self._create_at(transport, query)
+        except Error as error:
+            if error.code != "trimmed" or not self._feed.skips_trimmed:
+                raise
+            found = await self._create_at(transport, {**query, "skip_trimmed": "true"})
+            self._report(error)
+
         offsets = [offset or 0 for offset in found]
         if "topic" in query and query["partition"] is None:
             self._feed.query.update({"from": None, "offsets": ",".join(map(str, offsets))})
@@ -98,6 +105,9 @@ class CursorReader(Reader[Record]):
         numbered = enumerate(found, query["partition"] or 0)
         self._stored = {partition: offset for partition, offset in numbered if offset is not None}
         self._is_open = True
+
+    async def _create_at(self, transport: Transport, query: Json) -> list[int | None]:
+        return await transport.send(Request("POST", self._path, query, self._on_opened, is_read=True))
 
     def _on_opened(self, response: Response) -> list[int | None]:
         # With the id, a later stream of this name refuses the progress.

@@ -31,7 +31,7 @@ class Feed(Generic[T]):
         self._has_events = query.get("live") is not None or "watch" in query
         kind = Kind.FOLLOW if self._has_events else Kind.CALL
         self._request = Request("GET", path, query, lambda _: None, kind=kind, is_read=True)
-        self._skips_trimmed = "skip_trimmed" in query
+        self.skips_trimmed = "skip_trimmed" in query
         self.trims = KnownTrims()
         self.attempts = Attempts(nodes, self._request)
         self.is_complete = False
@@ -132,7 +132,7 @@ class Feed(Generic[T]):
             return
 
         missed = Error("trimmed", "records were trimmed before they were read", details=trimmed)
-        if not self._skips_trimmed:
+        if not self.skips_trimmed:
             raise missed
         yield missed
 

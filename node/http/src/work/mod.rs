@@ -113,11 +113,18 @@ pub(crate) async fn cursor(
         query.add_form(port, by, parts, body).await?;
         let start = query.parsed("from", parse_from)?.map_or(StreamStart::Beginning, From::in_stream);
         let expected_id = query.number("stream_id")?;
+        let skips_trimmed = query.parsed("skip_trimmed", flag)?.unwrap_or(false);
         query.finish()?;
 
         target.confirm_extent(by).await?;
         let id = target.stream_id(by, expected_id).await?;
-        let mut response = json_response(&json!({"offsets": target.create(by, start).await?}));
+        let offsets = match target.create(by, start).await {
+            Err(failure) if failure.code == ErrorCode::Trimmed && skips_trimmed => {
+                target.create(by, target.pass_trims(by, start).await?).await?
+            }
+            created => created?,
+        };
+        let mut response = json_response(&json!({"offsets": offsets}));
         // Clients send the id back, which a node below this level may refuse.
         if let Some(id) = id.filter(|_| by.node.members().borrow().feature_level >= STAMP_LEVEL) {
             response.headers_mut().insert("graven-stream-id", id.into());

@@ -1,8 +1,10 @@
 //! The cursor that a request names with `stream=`, or with `topic=` and `partition=`.
 
-use graven_net::server::Failure;
-use graven_node::handle::{Admitted, LeasePermit};
+use graven_net::server::{Failure, Start, SubscribeRequest};
+use graven_node::handle::{Admitted, LeasePermit, ReadPosition};
 use graven_protocol::archive::{DescribeCompacted, compacted_work_queue};
+use graven_protocol::positions::ReadSource;
+use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{CreateTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic};
 use graven_protocol::topics::split_partition;
@@ -11,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::errors::HttpError;
 use crate::request::query::{Query, path_name};
+use crate::streams::existing;
 use crate::topics::{Naming, check_not_topic, partition_stream};
 
 /// The kind of target that a request names: a stream, one partition, or a whole topic.
@@ -85,6 +88,20 @@ impl Target {
                 by.run(&MoveCursor::Create { cursor, start }).await.map(|(offset, _)| vec![Some(offset)])
             }
         }
+    }
+
+    /// `start` as an offset, if it is a time. Unlike the time, that is valid after any trim.
+    pub(crate) async fn pass_trims(&self, by: &Admitted, start: StreamStart) -> Result<StreamStart, HttpError> {
+        let StreamStart::Time(_) = start else { return Ok(start) };
+        let name = self.cursor.stream.clone();
+        let id = existing(by, &name).await?.id;
+        let source = match self.extent {
+            Extent::Topic => ReadSource::Set(StreamSet::Topic { name, id, offsets: Vec::new() }),
+            Extent::Stream | Extent::Partition(_) => ReadSource::Stream(id),
+        };
+
+        let request = SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: true, resume: false };
+        Ok(StreamStart::Offset(by.read(&source, ReadPosition::At(start), &request).await?.from))
     }
 
     /// Creates the cursor of a work queue. Fails for a compacted stream, which cannot be a work
