@@ -56,6 +56,7 @@ async fn after_a_cold_copy_only_readers_of_lost_records_fail() {
 
     client.stream("busy").append(vec!["lost"; 5]).await.unwrap();
     let busy = client.stream("busy");
+    let last_lost = busy.consumer().start(Start::Offset(5)).await.unwrap().next().await.unwrap().unwrap().position();
     let mut losers = [
         pass(busy.subscribe(Start::Beginning).await.unwrap(), 6).await,
         pass(client.subscribe(Start::Beginning).await.unwrap(), 7).await,
@@ -79,6 +80,10 @@ async fn after_a_cold_copy_only_readers_of_lost_records_fail() {
         assert_eq!(next_record(loser).await, Err(ErrorCode::Conflict));
     }
     assert_eq!(next_record(&mut unaffected).await.as_deref(), Ok("new"));
+
+    // The record that has taken the lost one's offset is gone too.
+    writer.stream("busy").trim(6).await.unwrap();
+    assert_eq!(writer.stream("busy").consumer().after(last_lost).await.unwrap_err().code(), ErrorCode::Conflict);
 }
 
 #[tokio::test]

@@ -308,10 +308,21 @@ impl Read<'_> {
             return Ok(false);
         }
 
+        // That later record may have been trimmed too.
+        let is_newer_trimmed = |first: u64, trimmed_ms: Option<u64>| {
+            let is_restored = *self.context.log.history.borrow() != 0;
+            is_restored && first.saturating_sub(1) <= id.offset && trimmed_ms > Some(id.timestamp)
+        };
         match feed {
             OwnFeed::Set(feed) => feed.may_have_had(LogOffset(id.offset), id.timestamp).await,
-            OwnFeed::Stream(feed) => Ok(feed.may_have_had(StreamOffset(id.offset), id.timestamp)),
-            OwnFeed::Log(_) => Ok(true),
+            OwnFeed::Stream(feed) => {
+                let is_replaced =
+                    feed.state().is_some_and(|stream| is_newer_trimmed(stream.first_offset().0, stream.trimmed_ms()));
+                Ok(!is_replaced && feed.may_have_had(StreamOffset(id.offset), id.timestamp))
+            }
+            OwnFeed::Log(_) => {
+                Ok(!is_newer_trimmed(first_in_log(self.context).0, self.context.storage.space.lost_ms()))
+            }
         }
     }
 
