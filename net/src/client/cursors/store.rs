@@ -202,5 +202,6 @@ pub(crate) async fn join_all<T: 'static>(mut tasks: JoinSet<T>) -> Result<Vec<T>
 }
 
 pub(crate) fn moved_cursor(name: &str) -> Failure {
-    Failure::refused(ErrorCode::Conflict, format!("something else has moved the cursor {name:?}"))
+    let message = format!("something else has moved the cursor {name:?}: another reader, a command or a restore");
+    Failure::refused(ErrorCode::Conflict, message)
 }

@@ -53,8 +53,12 @@ impl NamedStream {
     #[doc(hidden)]
     pub async fn info_of_one_stream(&self) -> Result<StreamInfo, RequestError> {
         let (info, checked) = tokio::join!(self.existing(), self.check_one_stream());
-        checked?;
-        info
+        match (info, checked) {
+            // For a partition, the check's message says how many the topic has.
+            (Err(error), Err(_)) if !self.is_partition() => Err(error),
+            (_, Err(failure)) => Err(failure.into()),
+            (info, Ok(())) => info,
+        }
     }
 
     /// The stream's id, from the leader's answer `confirmed`. Falls back to the local state of
