@@ -18,6 +18,9 @@ pub(super) struct MovingEnd {
     /// The subscription's first connection; dangling once another node has served the subscription.
     sole_link: Option<Weak<Link>>,
     moves: u32,
+    /// Whether the read may have passed records that compaction has removed. A set's node does not
+    /// report its gaps.
+    pub(super) may_have_gaps: bool,
 }
 
 impl MovingEnd {
@@ -31,6 +34,7 @@ impl MovingEnd {
         if !options.moving_end {
             return Ok(None);
         }
+        let may_have_gaps = source.is_set();
         let Some(source) = source.for_compaction() else {
             return Err(Failure::refused(ErrorCode::Usage, "moving_end needs a stream, a topic or a prefix"));
         };
@@ -38,10 +42,15 @@ impl MovingEnd {
         if options.until.is_none() {
             options.until = Some(present_end(client, &source).await.map_err(RequestError::into_failure)?);
         }
-        Ok(Some(MovingEnd { client: client.clone(), source, sole_link: None, moves: 0 }))
+        Ok(Some(MovingEnd { client: client.clone(), source, sole_link: None, moves: 0, may_have_gaps }))
     }
 
-    pub(super) fn on_connection(&mut self, link: &Arc<Link>) {
+    /// Notes that the node of `link` has accepted the subscription. `resolved` is the offset at
+    /// which it begins, unless the reader has given that.
+    pub(super) fn on_connection(&mut self, link: &Arc<Link>, resolved: Option<u64>) {
+        // A start that the node resolves may already be after a gap.
+        self.may_have_gaps |= resolved > Some(0);
+
         let first = self.sole_link.get_or_insert_with(|| Arc::downgrade(link));
         if first.upgrade().is_some_and(|first| first.name != link.name) {
             *first = Weak::new();
@@ -51,6 +60,10 @@ impl MovingEnd {
     /// The offset up to which a subscription must go on after it has reached `end`; `None` if it is
     /// complete. `node` is the node that has served it last.
     pub(super) async fn next_end(&mut self, node: &str, end: u64) -> Result<Option<u64>, Failure> {
+        if !self.may_have_gaps {
+            return Ok(None);
+        }
+
         let question = DescribeLocalCompacted(self.source.clone());
         let at_node = async {
             let compacted = self.client.run_at(node, &question).await.ok()?;

@@ -28,7 +28,8 @@ pub struct SubscribeOptions {
     /// be missed. That happens if compaction replaces a record by a newer one beyond `until`. The
     /// read is extended at most three times, and fails with `conflict` if that is not enough.
     ///
-    /// After a lost connection, a leader must confirm that the read need not be extended.
+    /// After a lost connection, a leader must confirm that the read need not be extended, unless it
+    /// is of one stream and has met no gap.
     pub moving_end: bool,
     /// Fail with `conflict` for every removed tombstone after the start: also if the start is a
     /// time or the last records, and also with `skip_trimmed`. By default, only a reader that may

@@ -90,17 +90,18 @@ impl Place {
             }
             opened => opened?,
         };
+        let resolved = self.resumes_at().is_none().then_some(from);
         let next = self.resumes_at().unwrap_or(from);
         if !has_no_keys {
             self.tombstones.check(&link.name, next).await?;
         }
 
+        if let Some(moving_end) = &mut self.moving_end {
+            moving_end.on_connection(&link, resolved);
+        }
         self.position.begin(next);
         self.has_begun = true;
         self.history.on_begin(&self.options.start, next);
-        if let Some(moving_end) = &mut self.moving_end {
-            moving_end.on_connection(&link);
-        }
         Ok(reader)
     }
 

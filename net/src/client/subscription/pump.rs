@@ -315,14 +315,7 @@ impl Pump {
         let item = match self.head(reader).await? {
             ItemHead::Frame { len } => return Ok(self.frame(reader, len).await?.map(|item| (item, len))),
             ItemHead::Trimmed { from, to } => self.on_trim(from, to)?,
-            ItemHead::Gap { from, to } => self.place.position.trimmed(from, to).map(|gap| {
-                let is_reported = self.place.source.is_stream() && !self.place.options.skip_gaps;
-                if is_reported {
-                    Item::Trimmed { from: gap.start, to: gap.end }
-                } else {
-                    Item::Progress { next_offset: gap.end }
-                }
-            }),
+            ItemHead::Gap { from, to } => self.on_gap(from, to),
             ItemHead::StreamTrimmed { len, to } => {
                 let stream = String::from_utf8_lossy(&reader.bytes(len).await?).into_owned();
                 self.place.trims.of_member(stream, to).map_err(End::Failed)?
@@ -348,6 +341,18 @@ impl Pump {
             ItemHead::Failed { len } => return Err(reader.failure(len).await),
         };
         Ok(item.map(|item| (item, 0)))
+    }
+
+    fn on_gap(&mut self, from: u64, to: u64) -> Option<Item> {
+        if let Some(moving_end) = &mut self.place.moving_end {
+            moving_end.may_have_gaps = true;
+        }
+
+        let gap = self.place.position.trimmed(from, to)?;
+        if self.place.source.is_stream() && !self.place.options.skip_gaps {
+            return Some(Item::Trimmed { from: gap.start, to: gap.end });
+        }
+        Some(Item::Progress { next_offset: gap.end })
     }
 
     fn on_trim(&mut self, from: u64, to: u64) -> Result<Option<Item>, End> {
