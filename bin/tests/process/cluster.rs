@@ -145,7 +145,7 @@ fn killing_all_nodes_at_once_loses_no_acknowledged_record() {
 }
 
 #[test]
-fn without_a_majority_reads_go_on_and_appends_wait_for_it() {
+fn without_a_majority_one_node_is_read_and_appends_wait_for_it() {
     let dev = Dev::start(3, &[]);
     dev.run_with(&["append", "--stream", "orders"], b"before\n").expect(0);
     wait_for_equal_offsets(&dev);
@@ -154,7 +154,7 @@ fn without_a_majority_reads_go_on_and_appends_wait_for_it() {
     let read = dev.run(&["read", "--node", "n3"]).expect(0);
     assert_eq!(read.stdout, b"before\n");
     assert!(!read.stderr.is_empty(), "without a leader a note says so");
-    let of_stream = || dev.run(&["read", "--stream", "orders", "--from", "-1"]).expect(0).stdout;
+    let of_stream = || dev.run(&["read", "--stream", "orders", "--from", "-1", "--node", "n3"]).expect(0).stdout;
     let by_library = async {
         let mut options = graven::SubscribeOptions::new(graven::Start::Beginning);
         options.node = Some("n3".to_owned());
@@ -163,6 +163,7 @@ fn without_a_majority_reads_go_on_and_appends_wait_for_it() {
     };
     std::thread::scope(|scope| {
         scope.spawn(|| assert_eq!(of_stream(), b"before\n"));
+        scope.spawn(|| assert_eq!(dev.run(&["read", "--timeout", "4s"]).expect(3).stdout, b""));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         assert!(matches!(runtime.block_on(by_library), Some(Ok(graven::Item::Records(_)))));
     });

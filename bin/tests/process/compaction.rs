@@ -146,13 +146,12 @@ fn a_replay_needs_no_leader_to_notice_that_compaction_was_turned_on() {
     dev.kill("n1");
 
     for replay in begun_with_leader.into_iter().chain(begun_without_leader) {
-        let notes = replay.expect_every_key();
-        assert!(!notes.contains(UNCONFIRMED), "{notes}");
+        replay.expect_every_key();
     }
 }
 
 #[test]
-fn a_plain_read_succeeds_without_a_leader_and_warns_only_if_it_lost_its_node() {
+fn a_plain_read_succeeds_without_a_leader_even_if_it_lost_its_node() {
     let mut dev = with_many_keys(2, &["stream", "create", "users"]);
     let interrupted = PausedReplay::begin(&dev, "--stream", &["--node", "n2"]);
     dev.kill("n2");
@@ -161,8 +160,8 @@ fn a_plain_read_succeeds_without_a_leader_and_warns_only_if_it_lost_its_node() {
     let undisturbed = PausedReplay::begin(&dev, "--stream", &["--node", "n2"]);
     dev.kill("n1");
 
-    assert!(!undisturbed.expect_every_key().contains(UNCONFIRMED));
-    assert!(interrupted.expect_every_key().contains(UNCONFIRMED));
+    undisturbed.expect_every_key();
+    interrupted.expect_every_key();
 }
 
 fn with_many_keys(nodes: u16, create: &[&str]) -> Dev {
@@ -203,8 +202,8 @@ impl PausedReplay {
         PausedReplay { child, output }
     }
 
-    /// Reads to the end, and returns the notes on stderr.
-    fn expect_every_key(self) -> String {
+    /// Reads to the end.
+    fn expect_every_key(self) {
         let PausedReplay { child, output } = self;
         let records = output.lines().map(|line| serde_json::from_str::<Value>(&line.expect("text")).expect("JSON"));
         let keys: HashSet<String> = records.filter_map(|record| Some(record["key"].as_str()?.to_owned())).collect();
@@ -213,10 +212,8 @@ impl PausedReplay {
         let notes = String::from_utf8_lossy(&ended.stderr).into_owned();
         assert!(ended.status.success(), "{notes}");
         assert_eq!(keys.len(), KEYS, "{notes}");
-        notes
     }
 }
 
 /// Their values have more bytes than the buffers between a node and the test hold.
 const KEYS: usize = 1200;
-const UNCONFIRMED: &str = "if compaction was turned on";

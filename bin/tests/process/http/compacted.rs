@@ -122,7 +122,7 @@ fn readers_of_a_part_are_told_what_compaction_has_removed() {
 
     graven(&dev, "cursor set c 0 --stream users", "").expect(0);
     for (command, note) in [
-        ("read --quiet --topic users --from 1", "deletions may be missing"),
+        ("read --quiet --topic users --from 1 --skip-trimmed", "deletions may be missing"),
         ("read --quiet --stream users --until 1", "compaction has passed --until"),
         ("read --stream users --from -2", "counts the gaps"),
         ("cursor info c --stream users", "difference of offsets"),
@@ -130,7 +130,8 @@ fn readers_of_a_part_are_told_what_compaction_has_removed() {
         let stderr = graven(&dev, command, "").expect(0).stderr;
         assert!(stderr.contains(note), "{command}: {stderr}");
     }
-    graven(&dev, "read --topic users --from 1 --strict", "").expect(4);
+    graven(&dev, "read --topic users --from 1", "").expect(4);
+    graven(&dev, "read --topic users --from 1 --skip-trimmed --strict", "").expect(4);
 
     let get = |query| curl(&[&dev.url(1, &format!("/v1/log?topic=users&{query}"))]);
     for query in ["from=1", "offsets=1", "from=1&skip_trimmed=true&strict=true", "live=sse&until=end&lastEventId=0"] {

@@ -58,7 +58,7 @@ async fn the_command_and_http_read_a_topic_and_a_prefix_alike() {
     dev.run(&["read", "--topic", "t", "--partition", "9"]).expect(4);
     curl(&[&dev.url(1, "/v1/log?topic=t&partition=9")]).expect(404);
     curl(&[&dev.url(1, "/v1/log?topic=t&prefix=t")]).expect(400);
-    assert!(dev.run(&["read", "--stream", "t"]).expect(0).stderr.contains("--topic t"));
+    assert!(dev.run(&["read", "--stream", "t"]).expect(2).stderr.contains("--topic"));
 
     let with_cursor = |more: &[&str]| dev.run(&[&["read", "--topic", "t", "--cursor", "c"], more].concat());
     assert_eq!(with_cursor(&["--count", "1"]).expect(0).text(), "a\n");

@@ -66,7 +66,7 @@ async fn reads_and_takes_on_every_port_count_as_use_and_nothing_else_does() {
     let mut at_follower = SubscribeOptions::new(Start::Beginning);
     at_follower.node = Some(if dev.leader() == "n1" { "n2" } else { "n1" }.to_owned());
     let _subscriptions = [
-        client.stream("native").subscribe_with(at_follower.clone()).await,
+        client.partition("native", 0).subscribe_with(at_follower.clone()).await,
         client.stream("part/1").subscribe(Start::End).await,
         client.subscribe_topic("topic", at_follower.clone()).await,
         client.subscribe_prefix("unused", at_follower).await,
