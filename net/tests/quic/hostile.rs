@@ -284,8 +284,8 @@ async fn incomplete_and_oversized_requests_end_the_connection() {
         let connection = attacker.client(address).await.unwrap();
         let mut streams = Vec::new();
         for _ in 0..10 {
-            let (mut send, recv) = connection.open_bi().await.unwrap();
             // The node may have closed the connection because of an earlier stream.
+            let Ok((mut send, recv)) = connection.open_bi().await else { break };
             let _ = send.write_all(&tagged(kind, &vec![0; len])).await;
             streams.push((send, recv));
         }
