@@ -1,12 +1,13 @@
 //! Readers that a trim overtakes: a read is whole, or says where a program sees it that it is not.
 
 use std::io::{BufRead, BufReader, Read};
-use std::process::{Child, ChildStdout, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::common::{Dev, PATIENCE, SMALL_SEGMENTS, seeded, wait_for_exit};
+use crate::http::has_curl;
 
 /// Together far more than the windows and buffers between a node and a reader's pipe hold.
 const RECORDS: usize = 640;
@@ -78,11 +79,17 @@ fn every_overtaken_read_reports_its_loss() {
 
 #[test]
 fn a_stream_that_comes_and_goes_after_the_end_of_a_read_is_no_loss() {
+    if !has_curl() {
+        return;
+    }
     let dev = Dev::start(1, &[SMALL_SEGMENTS]);
     let input = format!("{}\n", "x".repeat(RECORD_BYTES)).repeat(RECORDS);
     dev.run_with(&["append", "--stream", "s/kept"], input.as_bytes()).expect(0);
 
-    let mut child = dev.command(&["read", "--prefix", "s/"]).stdout(Stdio::piped()).spawn().expect("starts");
+    // The command might reconnect, and the next node could not tell when the stream began.
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--fail", "--noproxy", "*", &dev.url(1, "/v1/log?prefix=s/")]);
+    let mut child = curl.stdout(Stdio::piped()).spawn().expect("starts");
     let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
     assert!(!stdout.fill_buf().expect("read").is_empty());
     dev.run_with(&["append", "--stream", "s/brief"], b"later\n").expect(0);

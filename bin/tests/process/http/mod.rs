@@ -87,7 +87,7 @@ pub(crate) fn has_curl() -> bool {
 
 impl Dev {
     /// The URL of a path on a node. Nodes are numbered from 1.
-    fn url(&self, node: u16, path: &str) -> String {
+    pub(crate) fn url(&self, node: u16, path: &str) -> String {
         format!("http://localhost:{}{path}", self.base_port + 10 * (node - 1) + 2)
     }
 }

@@ -39,17 +39,25 @@ fn fetch(dev: &Dev, topic: &str) {
     socket.read_exact(&mut [0; 4]).expect("a response");
 }
 
-/// Repeats the short requests until `is_over`.
+/// Repeats the short requests until `is_over`. The command is slowest, and has a thread of its own.
 fn poll(dev: &Dev, is_over: &AtomicBool) {
-    while !is_over.load(Ordering::Relaxed) {
-        dev.run(&["read", "--stream", "polled/1", "--cursor", "report"]);
-        curl(&[&dev.url(2, "/v1/stream/durable/1")]);
-        curl(&["-X", "POST", &dev.url(3, "/v1/work/mailer?topic=worked")]);
-        fetch(dev, "fetched");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                dev.run(&["read", "--stream", "polled/1", "--cursor", "report"]);
+                fetch(dev, "fetched");
+            }
+        });
 
-        dev.run(&["stream", "info", "unused"]);
-        curl(&["-I", &dev.url(1, "/v1/stream/unused")]);
-    }
+        while !is_over.load(Ordering::Relaxed) {
+            curl(&[&dev.url(2, "/v1/stream/durable/1")]);
+            curl(&["-X", "POST", &dev.url(3, "/v1/work/mailer?topic=worked")]);
+            fetch(dev, "fetched");
+
+            dev.run(&["stream", "info", "unused"]);
+            curl(&["-I", &dev.url(1, "/v1/stream/unused")]);
+        }
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]
