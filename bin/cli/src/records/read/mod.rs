@@ -265,7 +265,8 @@ fn options_of(args: &Read, source: &Source<'_>) -> CliResult<SubscribeOptions> {
     let start = match args.from {
         from if args.cursor.is_some() => start_of(from),
         From::End => Start::Offset(next),
-        From::Offset(offset) if offset > next => {
+        // Without a leader, the offset may only be beyond the end of a lagging node.
+        From::Offset(offset) if offset > next && source.has_leader => {
             let message = format!(
                 "offset {offset} is beyond the end of the log; the next record gets {next}, start there or below"
             );
