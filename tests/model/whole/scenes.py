@@ -144,6 +144,10 @@ class Scene:
         world.log(f"leave only {survivor}, which lags: {lags}")
         world.cluster.kill(*others)
         world.cluster.start(survivor)
+        for _ in patiently(Rule.LIVE, f"{survivor} to open its ports"):
+            if world.ports.exchange(ADMIN, survivor, "GET /livez", b"", {}).is_done:
+                break
+
         reads = [draw_read(self.history, FIXED_STARTS, port) for port in (COMMAND, COMMAND, *[None] * READERS)]
         # After its start, a node may not yet know that the log of earlier scenes was trimmed.
         reads = [read for read in reads if not (lags and read.follows and read.source is Source.LOG)]
