@@ -6,6 +6,10 @@
 /// The highest cluster feature level that this software supports.
 pub const FEATURE_LEVEL: u32 = 16;
 
+/// The lowest feature level of a peer or client that this software works with. A cluster whose
+/// stored level is lower raises it at its first election.
+pub const MIN_LEVEL: u32 = 15;
+
 /// The lowest feature level at which the log may contain named snapshots and cursors.
 pub const NAMES_LEVEL: u32 = 2;
 /// The lowest feature level at which every node can decode a follower's status report.
