@@ -47,6 +47,22 @@ fn an_append_that_a_closed_output_ends_fails_and_tells_what_is_stored() {
 }
 
 #[test]
+fn an_append_whose_input_has_ended_stores_all_of_it_despite_a_closed_output() {
+    let dev = Dev::start(1, &[]);
+    let (input, mut writer) = std::io::pipe().expect("a pipe");
+    // With such headers the queue is full long before the input is read.
+    let header = format!("--header=filler={}", "x".repeat(30_000));
+    writer.write_all("a\n".repeat(1_000).as_bytes()).expect("written");
+    drop(writer);
+
+    let (reader, output) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let mut append = dev.command(&["append", "--acks", &header]);
+    ended(append.stdin(input).stdout(output).stderr(Stdio::piped()).spawn().expect("starts")).expect(0);
+    assert_eq!(dev.run(&["read"]).expect(0).text().lines().count(), 1_000);
+}
+
+#[test]
 fn a_worker_stops_at_a_closed_output_and_uses_up_no_attempt() {
     let dev = Dev::start(1, &[]);
     dev.run_with(&["append", "--stream", "jobs"], b"1\n2\n3\n").expect(0);

@@ -18,6 +18,7 @@ use graven_net::lock::lock;
 use graven_net::text_file;
 use graven_node::render::input::InputFormat;
 use graven_protocol::record_meta::limited_bytes;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
@@ -51,6 +52,7 @@ impl Split {
 
 pub(crate) struct Source {
     name: String,
+    is_stdin: bool,
     reader: Box<dyn Read + Send>,
     /// The size in bytes, for the progress bar. `None` for stdin and anything but a regular file.
     pub(crate) size: Option<u64>,
@@ -58,7 +60,7 @@ pub(crate) struct Source {
 
 impl Source {
     fn stdin() -> Source {
-        Source { name: "stdin".to_owned(), reader: Box::new(io::stdin()), size: None }
+        Source { name: "stdin".to_owned(), is_stdin: true, reader: Box::new(io::stdin()), size: None }
     }
 
     fn open(path: &Path) -> CliResult<Source> {
@@ -77,7 +79,7 @@ impl Source {
         }
 
         let size = meta.is_file().then_some(meta.len());
-        Ok(Source { name: path.display().to_string(), reader: Box::new(file), size })
+        Ok(Source { name: path.display().to_string(), is_stdin: false, reader: Box::new(file), size })
     }
 }
 
@@ -118,6 +120,12 @@ fn too_many_open(error: &io::Error) -> Option<String> {
     }
 }
 
+fn is_stdin_closed() -> bool {
+    let stdin = io::stdin();
+    let mut fds = [PollFd::new(&stdin, PollFlags::empty())];
+    poll(&mut fds, Some(&Timespec::default())).is_ok() && fds[0].revents().contains(PollFlags::HUP)
+}
+
 /// Limits for combining records into append requests.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grouping {
@@ -135,6 +143,7 @@ pub(crate) struct Queue {
     /// Wakes the sender when records arrive or the input ends.
     arrived: Notify,
     bytes_read: AtomicU64,
+    ends_with_stdin: bool,
     grouping: Grouping,
     format: InputFormat,
 }
@@ -187,6 +196,7 @@ impl Queue {
             room: Condvar::new(),
             arrived: Notify::new(),
             bytes_read: AtomicU64::new(0),
+            ends_with_stdin: sources.last().is_some_and(|source| source.is_stdin),
             grouping,
             format,
         });
@@ -261,9 +271,10 @@ impl Queue {
         self.arrived.notify_one();
     }
 
-    /// Whether more input may come than is queued.
-    pub(crate) fn is_reading(&self) -> bool {
-        !self.lock().has_read
+    /// Whether the input has ended. A pipe ends when its writer closes it, even if the reading
+    /// thread has not noticed that yet.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.lock().has_read || (self.ends_with_stdin && is_stdin_closed())
     }
 
     pub(crate) fn bytes_read(&self) -> u64 {

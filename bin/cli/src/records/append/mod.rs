@@ -533,7 +533,7 @@ impl Run {
     /// Stops reading an input that may be endless. The batches in flight are still awaited, so that
     /// the error tells exactly what is stored.
     fn on_closed_output(&mut self, queue: &Queue) {
-        if queue.is_reading() {
+        if !queue.has_ended() {
             self.is_cut_off = true;
             queue.stop();
         }
