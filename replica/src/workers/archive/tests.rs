@@ -1,5 +1,6 @@
 //! Tests of packed file sizes and of the compaction rules, on a node with an archiver.
 
+mod format_1;
 pub(crate) mod golden;
 mod holds;
 mod remote;
@@ -7,8 +8,8 @@ mod retention;
 
 use std::ops::Range;
 
-use graven_frame::{Frame, GroupBuilder, GroupHeaderSpec};
-use graven_protocol::archive::{CLEANUP_POLICY, PACKED_LEVEL};
+use graven_frame::{Frame, GroupBuilder, GroupHeaderSpec, Kind};
+use graven_protocol::archive::CLEANUP_POLICY;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::stream_retention::StreamChanges;
 use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource, StreamStart};
@@ -19,10 +20,11 @@ use graven_wal::sim::SimDisk;
 
 use super::file::{assemble, frames_at};
 use crate::commands::queue::Command;
+use crate::context::ControlEntry;
 use crate::effect::RequestId;
 use crate::features::archive::table::{FileClass, FileId};
 use crate::features::archive::timing::{Demand, Timing};
-use crate::features::streams::table::{NewStream, Stream, StreamCommand};
+use crate::features::streams::table::{NewStream, Stream, StreamCommand, Topic, encode_commands};
 use crate::features::topics::commands::TopicCommand;
 use crate::features::work::table::{CursorChange, CursorCommand};
 use crate::offsets::{LogOffset, StreamOffset};
@@ -56,9 +58,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn at_level(level: u32) -> Fixture {
+    fn new() -> Fixture {
         let disk = SimDisk::new(1);
-        let node = TestNode::start_at_level(&disk, 1, START, level);
+        let node = TestNode::start(&disk, 1, START);
         let reader = node.replica.record_reader(node.wal.reader(), disk.clone());
         let keeper = Archiver::new(disk.clone(), reader.clone(), 4 << 20);
         Fixture { disk, node, reader, keeper, timing: Timing::default() }
@@ -66,7 +68,7 @@ impl Fixture {
 
     /// A node with the compacted topic `a`, whose id is 1.
     fn with_topic(settings: &[(&str, &str)]) -> Fixture {
-        let mut fixture = Fixture::at_level(PACKED_LEVEL);
+        let mut fixture = Fixture::new();
         fixture.create("a", &[settings, &[(CLEANUP_POLICY, "compact")]].concat());
         fixture
     }
@@ -77,6 +79,13 @@ impl Fixture {
         self.node.settle();
         self.node.pass(1);
         self.node.answers.pop().expect("an answer").is_ok()
+    }
+
+    /// Logs a command without the leader's checks, as an old log may contain it.
+    fn log_command(&mut self, body: Vec<u8>) {
+        assert!(self.node.replica.propose(self.node.now, ControlEntry::new(Kind::RESERVE_COMMAND, body)).is_ok());
+        self.node.settle();
+        self.node.pass(1);
     }
 
     fn create(&mut self, name: &str, settings: &[(&str, &str)]) {
@@ -166,7 +175,7 @@ impl Fixture {
 
 #[test]
 fn events_shrink_to_a_fifth_and_a_stream_has_blocks_of_its_own() {
-    let (mut fixture, mut state, mut payload_bytes) = (Fixture::at_level(PACKED_LEVEL), 1_u64, 0);
+    let (mut fixture, mut state, mut payload_bytes) = (Fixture::new(), 1_u64, 0);
     let names: Vec<String> = (0..12).map(|number| format!("s{number}")).collect();
     names.iter().for_each(|name| fixture.create(name, &[]));
     for _ in 0..20 {
@@ -194,7 +203,7 @@ fn events_shrink_to_a_fifth_and_a_stream_has_blocks_of_its_own() {
 #[test]
 fn the_front_follows_the_age_and_the_size_of_the_log_unless_that_is_turned_off() {
     let front_after = |timing: Timing, wait_ms: u64| {
-        let mut fixture = Fixture { timing, ..Fixture::at_level(PACKED_LEVEL) };
+        let mut fixture = Fixture { timing, ..Fixture::new() };
         (0..10).for_each(|_| assert!(fixture.node.append()));
         fixture.node.pass(wait_ms);
         (0..10).for_each(|_| assert!(fixture.node.append()));
@@ -283,12 +292,14 @@ fn a_compacted_stream_counts_and_keeps_only_the_bytes_that_are_left() {
 }
 
 #[test]
-fn a_topic_from_before_the_upgrade_is_compacted_only_when_asked() {
-    let mut fixture = Fixture::at_level(PACKED_LEVEL - 1);
-    fixture.create("a", &[(CLEANUP_POLICY, "compact")]);
+fn a_topic_that_has_only_the_setting_is_compacted_only_when_asked() {
+    let mut fixture = Fixture::new();
+    fixture.create("a", &[]);
+    let topic = Topic { partitions: 1, settings: [(CLEANUP_POLICY.to_owned(), "compact".to_owned())].into() };
+    fixture.log_command(encode_commands(&[StreamCommand::Topic("a".to_owned(), topic)]));
+    assert!(fixture.row("a").settings().contains_key(CLEANUP_POLICY));
     fixture.append("a=1 a=2");
-    fixture.node.replica.knows_level(PACKED_LEVEL);
-    (0..3).for_each(|_| fixture.node.pass(10));
+
     let settings = Some(fixture.row("a").settings().clone());
     assert!(fixture.submit(TopicCommand::Change(ChangeTopic {
         id: 1,
@@ -332,7 +343,7 @@ fn forks_and_work_queues_exclude_compaction() {
 
 #[test]
 fn a_topic_reader_within_an_append_fails_while_its_node_does_not_know_the_archive() {
-    let mut fixture = Fixture::at_level(PACKED_LEVEL);
+    let mut fixture = Fixture::new();
     fixture.create("a", &[]);
     fixture.append("0 1 2");
     let unaware = fixture.node.replica.record_reader(fixture.node.wal.reader(), fixture.disk.clone());

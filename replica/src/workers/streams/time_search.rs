@@ -8,10 +8,9 @@
 //! record that raised the bound is not in the stream: it was trimmed, or it lies in a fork's source
 //! after the fork point. It also happens with old appends.
 //!
-//! An *old append* was written before feature level
-//! [`RECORD_TIME_LEVEL`](graven_protocol::record_time::RECORD_TIME_LEVEL). Its bound is the
-//! timestamp of its log entry, which its records can exceed. [`OldRecords`] measures by how much,
-//! and the search begins that much earlier.
+//! An *old append* is one whose header does not store the stream's highest timestamp. Its bound is
+//! the timestamp of its log entry, which its records can exceed. [`OldRecords`] measures by how
+//! much, and the search begins that much earlier.
 
 use graven_protocol::record_time::{Clock, NO_TIMESTAMP};
 use graven_protocol::streams::{StreamHead, StreamStart};
@@ -278,9 +277,8 @@ fn bound_of(reach: &RunEnd, clock: Clock) -> i64 {
 mod tests {
     use std::sync::Arc;
 
-    use graven_frame::{GroupBuilder, GroupHeaderSpec};
+    use graven_frame::{Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
     use graven_protocol::record_fields::RecordFields;
-    use graven_protocol::record_time::RECORD_TIME_LEVEL;
     use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource, StreamStart};
     use graven_wal::sim::SimDisk;
 
@@ -295,17 +293,59 @@ mod tests {
     type Written = (LogOffset, [i64; 2]);
 
     struct Log {
+        disk: SimDisk,
         node: TestNode,
         reader: RecordReader,
         end: LogOffset,
     }
 
     impl Log {
-        fn at_level(level: u32) -> Log {
-            let node = TestNode::start_at_level(&SimDisk::new(1), 1, Now { wall_ms: 100, ..START }, level);
-            let mut log = Log { reader: RecordReader::without_archive(node.wal.reader()), node, end: LogOffset::ZERO };
+        /// A log with the empty stream `a`.
+        fn new() -> Log {
+            let disk = SimDisk::new(1);
+            let node = TestNode::start(&disk, 1, Now { wall_ms: 100, ..START });
+            let reader = RecordReader::without_archive(node.wal.reader());
+            let mut log = Log { disk, node, reader, end: LogOffset::ZERO };
             log.create("a", None);
             log
+        }
+
+        /// A log whose stream `a` has an old append of one record for each of `timestamps`. The
+        /// timestamp 0 stands for a record without metadata.
+        fn with_old_appends(timestamps: &[i64]) -> (Log, Vec<Written>) {
+            let Log { disk, mut node, .. } = Log::new();
+            let mut written = Vec::new();
+            for (number, &ms) in (0_u64..).zip(timestamps) {
+                // Stream offsets equal log offsets here, so the link to the nth append is n.
+                let jump = (number + 1) & number;
+                let head = StreamHead { name: "a".to_owned(), number, previous: number, jump, ..StreamHead::default() };
+                let fields = if ms == 0 { Vec::new() } else { RecordFields::default().encode(ms) };
+                let mut builder = GroupBuilder::new();
+                builder.push(&[head.encode(), fields].concat(), b"value").expect("small");
+                let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | 1), ..Default::default() });
+
+                node.now.wall_ms += 10;
+                let tail = node.wal.tail();
+                let spec = HeaderSpec {
+                    kind: Kind::Records,
+                    term: tail.term,
+                    index: tail.index + 1,
+                    base_offset: number,
+                    count: 1,
+                    timestamp_ms: node.now.wall_ms,
+                };
+                node.wal.append(&[Frame::seal(spec, tail.chain, group.body().clone(), group.crc())]).expect("room");
+
+                let appended = node.now.wall_ms.cast_signed();
+                written.push((LogOffset(number), [if ms == 0 { appended } else { ms }, appended]));
+            }
+
+            node.wal.sync().expect("no fault");
+            let now = node.now;
+            node.stop();
+            let node = TestNode::open(&disk, now);
+            let reader = RecordReader::without_archive(node.wal.reader());
+            (Log { disk, node, reader, end: LogOffset(written.len() as u64) }, written)
         }
 
         fn create(&mut self, name: &str, source: Option<StreamSource>) {
@@ -394,7 +434,7 @@ mod tests {
 
     #[test]
     fn timestamps_in_any_order_are_found_after_any_trim_and_in_forks() {
-        let mut log = Log::at_level(RECORD_TIME_LEVEL);
+        let mut log = Log::new();
         let entries: [&[&[i64]]; 7] =
             [&[&[-1]], &[&[20, 10], &[30]], &[&[25]], &[&[0, 40]], &[&[50, 900, 60]], &[&[70], &[70, 5]], &[&[-1]]];
         let written: Vec<Written> = entries.iter().flat_map(|appends| log.append("a", appends)).collect();
@@ -412,15 +452,11 @@ mod tests {
     }
 
     #[test]
-    fn records_from_before_the_upgrade_are_found() {
-        let mut log = Log::at_level(RECORD_TIME_LEVEL - 1);
-        let mut written: Vec<Written> =
-            [30, 4000, 0, 90, 4500, 20].into_iter().flat_map(|ms| log.append("a", &[&[ms]])).collect();
-        assert_eq!(log.row("a").highest_ms, None, "an older node could not read the checkpoint");
+    fn records_of_old_appends_are_found() {
+        let (mut log, mut written) = Log::with_old_appends(&[30, 4000, 0, 90, 4500, 20]);
+        assert_eq!(log.row("a").highest_ms, None);
         log.check("a", &written);
-        log.node.replica.knows_level(RECORD_TIME_LEVEL);
-        (0..3).for_each(|_| log.node.pass(10));
-        assert_eq!(log.node.replica.feature_level(), RECORD_TIME_LEVEL);
+
         for ms in [10, 11, 12, 90, 5000, 40] {
             written.extend(log.append("a", &[&[ms]]));
             log.check("a", &written);
@@ -429,7 +465,7 @@ mod tests {
 
     #[test]
     fn a_search_scans_one_entry_also_after_a_wrong_timestamp_was_trimmed_with_all_records() {
-        let mut log = Log::at_level(RECORD_TIME_LEVEL);
+        let mut log = Log::new();
         log.append("a", &[&[i64::MAX]]);
         log.submit(StreamCommand::Trim { id: 1, before: StreamOffset(1), last_ms: None });
         (1..=20).for_each(|ms| drop(log.append("a", &[&[ms]])));

@@ -1,6 +1,5 @@
 //! The holds, the shares and the reports of retention, as measured in a log and its archive.
 
-use graven_protocol::FEATURE_LEVEL;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 
 use super::*;
@@ -55,7 +54,7 @@ impl Fixture {
 
 #[test]
 fn the_partitions_of_a_topic_are_one_hold() {
-    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    let mut fixture = Fixture::new();
     let clicks = NewStream { name: "clicks".to_owned(), ..NewStream::default() };
     assert!(fixture.submit(TopicCommand::Create(clicks, 4, Default::default())));
     fixture.create_keeping("clicks/7", Keep::Forever);
@@ -70,7 +69,7 @@ fn the_partitions_of_a_topic_are_one_hold() {
 
 #[test]
 fn each_slow_consumer_is_a_hold_whose_remedy_tells_of_the_others() {
-    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    let mut fixture = Fixture::new();
     fixture.create_keeping("jobs", Keep::UntilRead);
     fixture.append_noise("jobs", 100);
     assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Create(StreamOffset::ZERO))));
@@ -83,7 +82,7 @@ fn each_slow_consumer_is_a_hold_whose_remedy_tells_of_the_others() {
 
 #[test]
 fn a_group_without_members_is_named_also_where_it_has_not_committed() {
-    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    let mut fixture = Fixture::new();
     let retention = StreamRetention { keep: Keep::UntilRead, keep_bytes: None };
     let topic = NewStream { name: "jobs".to_owned(), retention, ..NewStream::default() };
     assert!(fixture.submit(TopicCommand::Create(topic, 2, Default::default())));
@@ -118,7 +117,7 @@ fn the_remedy_of_a_stop_tells_that_retention_would_stop_again() {
 
 #[test]
 fn the_holds_that_are_not_listed_are_summed_up() {
-    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    let mut fixture = Fixture::new();
     for number in 0..30 {
         let name = format!("device{number}");
         fixture.create_keeping(&name, Keep::Forever);
@@ -132,7 +131,7 @@ fn the_holds_that_are_not_listed_are_summed_up() {
 
 #[test]
 fn archive_files_count_for_the_bucket_only_if_their_upload_frees_them() {
-    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    let mut fixture = Fixture::new();
     fixture.create_keeping("noise", Keep::Forever);
     fixture.append_noise("noise", 50);
     fixture.archive_now();
@@ -146,7 +145,7 @@ fn archive_files_count_for_the_bucket_only_if_their_upload_frees_them() {
 
 #[test]
 fn holds_and_shares_count_compressed_bytes() {
-    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    let mut fixture = Fixture::new();
     fixture.create_keeping("zeroes", Keep::Forever);
     fixture.create_keeping("noise", Keep::Forever);
     fixture.append_zeroes("zeroes", 200);
@@ -161,7 +160,7 @@ fn holds_and_shares_count_compressed_bytes() {
 
 #[test]
 fn a_trim_of_the_log_lowers_a_hold_by_what_it_has_taken() {
-    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    let mut fixture = Fixture::new();
     fixture.create_keeping("early", Keep::AsLog);
     fixture.create_keeping("late", Keep::AsLog);
     for (name, count) in [("early", 200), ("late", 60), ("early", 30)] {
@@ -196,7 +195,7 @@ fn retention_reports_a_stop_only_while_records_that_it_governs_are_overdue() {
 
 #[test]
 fn a_tight_cluster_takes_tombstones_for_compacted_streams_and_no_other_records() {
-    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    let mut fixture = Fixture::new();
     fixture.create("a", &[(CLEANUP_POLICY, "compact")]);
     fixture.create("plain", &[]);
     fixture.disk.full(Some(2 << 20));

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use graven_protocol::bucket::BUCKET_LEVEL;
 use graven_wal::Disk as _;
 
 use super::*;
@@ -48,7 +47,7 @@ struct Tiered {
 
 impl Tiered {
     fn new(home: u128) -> Tiered {
-        let mut fixture = Fixture::at_level(BUCKET_LEVEL);
+        let mut fixture = Fixture::new();
         fixture.create("a", &[(CLEANUP_POLICY, "compact")]);
         fixture.append("a=1 b=1 c=1");
         fixture.archive_now();

@@ -1,6 +1,5 @@
 //! Retention by size, in a log that has records which it does not govern.
 
-use graven_protocol::FEATURE_LEVEL;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 
 use super::*;
@@ -14,7 +13,7 @@ const KEEP_RECORDS: u64 = KEEP_BYTES / RECORD_BYTES;
 impl Fixture {
     /// A node whose stream `orders` has one record. An older record of `hold` stops retention.
     pub(super) fn with_held_retention() -> Fixture {
-        let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+        let mut fixture = Fixture::new();
         let retention = Retention { bytes: Some(KEEP_BYTES), ..Retention::default() };
         let replica = &mut fixture.node.replica;
         replica.features.retention = RetentionMarks::new(retention, &[], replica.ctx.log.readable());
