@@ -31,8 +31,6 @@ use crate::workload::Request;
 
 /// What the keeper takes for the size of a segment. Small, so that a short run has many steps.
 const STEP_BYTES: u64 = 8 << 10;
-/// Until this time, every other process writes files of format 1, as before an upgrade.
-const UPGRADE_US: u64 = 2_000_000;
 /// The choices of a process with a bucket: no whole files, the newest one or two, or all.
 const LOCAL_BYTES: [u64; 4] = [0, 0, STEP_BYTES / 2, u64::MAX];
 
@@ -124,7 +122,7 @@ impl Cluster {
             None => {
                 let (timing, time_ms) =
                     (process.archive.timing.get_or_insert(drawn), process.clock.now(now_us).wall_ms);
-                (timing.time_ms, timing.keeps_format_1) = (time_ms, timing.keeps_format_1 && now_us < UPGRADE_US);
+                timing.time_ms = time_ms;
                 if is_demanded && !is_healed {
                     let until = LogOffset(process.replica.view().next_offset);
                     timing.demand = Some(Demand { until, since_ms: time_ms });
@@ -165,7 +163,6 @@ impl Cluster {
             after_ms: *self.rng.pick(&[None, Some(200), Some(1 << 40)]),
             log_bytes: 48 << 10,
             keys_max: *self.rng.pick(&[2, 1000]),
-            keeps_format_1: self.rng.chance(500),
             ..Timing::default()
         }
     }

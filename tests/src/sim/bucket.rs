@@ -209,8 +209,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs until the recovery point has reached the entry `index`. Returns false if it need not.
-    fn await_recovery_point(&mut self, index: u64) -> Result<bool, Violation> {
+    /// Runs until the recovery point has reached the entry `index`.
+    fn await_recovery_point(&mut self, index: u64) -> Checked {
         let began = self.now_us;
         let entry_ms = self.checkers.log()[..index as usize].last().map_or(0, |entry| entry.header().timestamp_ms);
         loop {
@@ -220,11 +220,7 @@ impl Cluster {
             // leader's clock may be behind the log's.
             let wanted_ms = process.map_or(0, |it| it.clock.now(began).wall_ms).min(entry_ms.saturating_sub(1));
             if progress.recovery_point_ms >= Some(wanted_ms) && progress.uploaded >= Some(Index(index)) {
-                return Ok(true);
-            }
-            // Files of format 1 are never uploaded, and some simulated nodes never convert them.
-            if process.is_some_and(|it| it.replica.archive().files.iter().any(|file| file.packed.is_none())) {
-                return Ok(false);
+                return Ok(());
             }
             if self.now_us > began + CATCH_UP_US {
                 let detail = format!("the bucket does not reach entry {index}: {progress:?}");
@@ -239,7 +235,7 @@ impl Cluster {
     pub(crate) fn check_bucket(&mut self) -> Checked {
         let Some(bucket) = self.bucket.as_ref().map(SimBucket::without_faults) else { return Ok(()) };
         let (entries, cluster) = (self.checkers.log().len() as u64, self.node(1).cluster);
-        let has_caught_up = self.await_recovery_point(entries)?;
+        self.await_recovery_point(entries)?;
         if bucket.has_decayed() {
             return self.await_true_report(&bucket, &[]);
         }
@@ -253,7 +249,7 @@ impl Cluster {
                 Err(why) => return violated("P1", format!("{base:?} does not restore: {why}")),
             }
         }
-        if has_caught_up && reached < Some(entries) {
+        if reached < Some(entries) {
             return violated("P1", format!("a restore ends at {reached:?}, the recovery point is at entry {entries}"));
         }
         Ok(())

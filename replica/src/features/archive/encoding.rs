@@ -19,8 +19,8 @@ use crate::offsets::LogOffset;
 /// Memory limit for decoding. Bincode counts each integer at its size in memory, which can exceed
 /// its encoded size.
 const DECODED_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
-/// Marker byte after an encoded `Offer`: all records in the offered file belong to streams.
-pub(super) const ONLY_STREAMS: u8 = 1;
+/// Marker byte after a stored `Offer`: all records in the offered format 1 file belong to streams.
+const ONLY_STREAMS: u8 = 1;
 /// The first byte of a checkpoint section in the newer encoding, which supports packed files. The
 /// older encoding cannot begin with this byte, because it begins with a non-zero serial number.
 const PACKED_SECTION: u8 = 0;

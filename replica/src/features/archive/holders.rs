@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use graven_frame::Kind;
-use graven_protocol::archive::{COMPACTED_LEVEL, PACKED_LEVEL};
-use graven_protocol::levels::{ARCHIVE_LEVEL, STREAM_FILES_LEVEL};
+use graven_protocol::archive::COMPACTED_LEVEL;
+use graven_protocol::levels::ARCHIVE_LEVEL;
 use graven_raft::{Index, quorum};
 
 use super::table::{Archive, ArchiveCommand, Step};
@@ -67,8 +67,6 @@ pub(crate) struct PlanInput {
     pub(crate) keeps_from: LogOffset,
     /// The timestamp of the entry `as_of`.
     pub(crate) timestamp_ms: u64,
-    /// Whether the feature level allows archive files in the packed format.
-    pub(crate) packs: bool,
     /// Whether any record was trimmed from its stream, was dropped, or has expired.
     pub(crate) has_dead_records: bool,
     pub(crate) expired_before: LogOffset,
@@ -95,8 +93,6 @@ pub struct ArchiveReport {
     /// A change to the list of archive files, for the leader to propose. The new file is already
     /// durable on this node.
     pub step: Option<Step>,
-    /// Whether every record in the newly written archive file belongs to a stream.
-    pub(crate) has_only_streams: bool,
 }
 
 impl ArchiveTask {
@@ -122,7 +118,6 @@ impl ArchiveTask {
         let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
         let expired_before = tables.expiry.visible().before;
         let until = until.filter(|_| may_offer(ctx, tables) && ctx.knows_its_term());
-        let packs = ctx.feature_level() >= PACKED_LEVEL;
 
         let mut pressure = ctx.space.pressure();
         if ctx.no_room().is_some() {
@@ -130,7 +125,7 @@ impl ArchiveTask {
         }
 
         let end = readable.next_offset.min(front_max(tables));
-        let plan_input = until.filter(|_| has_streams || packs).map(|until| PlanInput {
+        let plan_input = until.map(|until| PlanInput {
             as_of: readable.index,
             streams: Vec::new(),
             last_id: streams.committed_last_id(),
@@ -139,7 +134,6 @@ impl ArchiveTask {
             end,
             keeps_from: keeps_from(tables),
             timestamp_ms: readable.timestamp_ms,
-            packs,
             has_dead_records: expired_before > LogOffset::ZERO,
             expired_before,
             pressure,
@@ -204,13 +198,7 @@ pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Op
     let omits_max = keeps_from(tables).max(list.complete_from());
     let is_allowed = |step: &Step| step.replaces.end <= end_max && step.omits_before() <= omits_max;
     let step = report.step.filter(|step| may_offer(ctx, tables) && is_allowed(step))?;
-
-    let body = if report.has_only_streams && ctx.feature_level() >= STREAM_FILES_LEVEL {
-        ArchiveCommand::encode_stream_offer(step)
-    } else {
-        ArchiveCommand::Offer(step).encode()
-    };
-    Some(ControlEntry::new(Kind::RESERVE_COMMAND, body))
+    Some(ControlEntry::new(Kind::RESERVE_COMMAND, ArchiveCommand::Offer(step).encode()))
 }
 
 /// The log entry that puts the pending change to the archive's file list into effect. `None` until

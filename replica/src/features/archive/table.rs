@@ -12,7 +12,7 @@ use graven_frame::{Frame, Kind};
 use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
-use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, encode_command, encode_section};
+use super::encoding::{Section, decode_command, decode_section, encode_command, encode_section};
 use crate::codec::Fields;
 use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::features::bucket::findings::Findings;
@@ -395,8 +395,8 @@ pub struct Step {
     /// The new file that covers `replaces`; `None` if no record in that range is live. The separate
     /// file for compacted streams is in `packed`.
     pub file: Option<ArchiveFile>,
-    /// Additional fields for the newer, packed file format; `None` if nodes that lack this format
-    /// must be able to apply the change.
+    /// Additional fields for the packed file format. A stored change that adds a file of format 1
+    /// has none, and a change that adds no file may have none.
     pub packed: Option<PackedStep>,
 }
 
@@ -446,11 +446,6 @@ impl ArchiveCommand {
         [&tags::ARCHIVE.to_le_bytes()[..], &encode_command(self)].concat()
     }
 
-    /// Encodes an `Offer` command, marked to say that the file contains only stream records.
-    pub(crate) fn encode_stream_offer(step: Step) -> Vec<u8> {
-        [ArchiveCommand::Offer(step).encode(), vec![ONLY_STREAMS]].concat()
-    }
-
     /// Decodes the archive command in a log entry; `None` if the entry has no such command, or the
     /// command is malformed.
     #[must_use]
@@ -465,7 +460,7 @@ impl ArchiveCommand {
 
 #[derive(Debug)]
 pub(crate) enum Change {
-    /// An [`ArchiveCommand::Offer`] whose file has only records of streams.
+    /// An [`ArchiveCommand::Offer`] whose file has format 1, and only records of streams.
     StreamOffer(Step),
     Command(ArchiveCommand),
     /// A trim of the log, made by the entry `index`.

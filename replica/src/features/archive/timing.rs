@@ -21,8 +21,6 @@ pub struct Timing {
     /// Whether nodes delete their local copies of old archive files after the upload to the bucket.
     /// If so, all archiving eventually frees disk space. The archiver sets this field.
     pub drops_files: bool,
-    /// For upgrade tests: keep writing format 1 until a feature requires packed files.
-    pub keeps_format_1: bool,
 }
 
 impl Default for Timing {
@@ -35,7 +33,6 @@ impl Default for Timing {
             keys_max: KEYS_MAX,
             converts: false,
             drops_files: false,
-            keeps_format_1: false,
         }
     }
 }

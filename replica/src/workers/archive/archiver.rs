@@ -134,16 +134,15 @@ struct SampledState {
 
 impl Sampling {
     /// Plans a change to the archive files that frees the space of trimmed or dropped records;
-    /// `None` if too little would be freed. If `packer` is `None`, the new file has the old,
-    /// uncompressed format 1.
+    /// `None` if too little would be freed.
     fn next<D: Disk>(
         &mut self,
-        planner: &Planner<'_, D>,
-        packer: Option<&Packer<'_, D>>,
+        packer: &Packer<'_, D>,
         steps: &mut Steps,
         input: &PlanInput,
         pace: &mut dyn Pace,
     ) -> Result<Option<Built>, RecordReadError> {
+        let planner = packer.planner;
         let files = &planner.list.files;
         let until = input.until.min(input.keeps_from);
         let state = SampledState { as_of: input.as_of, until, has_disk_pressure: planner.has_disk_pressure };
@@ -158,28 +157,17 @@ impl Sampling {
         if sampled < files.len().max(1) {
             for _ in 0..files.len().min(at_once) {
                 self.next_file = (self.next_file + 1) % files.len();
-                let built = match packer {
-                    Some(packer) => {
-                        match steps.rewrite_dead(packer, &files[self.next_file], &mut Paced::new(pace)) {
-                            // Skip the file: archiving the log must not wait for the bucket.
-                            Err(RecordReadError::Bucket(_)) => None,
-                            built => built?,
-                        }
-                    }
-                    None => planner.rewrite(self.next_file)?,
-                };
-                if built.is_some() {
-                    return Ok(built);
+                match steps.rewrite_dead(packer, &files[self.next_file], &mut Paced::new(pace)) {
+                    // A bucket error skips the file: archiving must not wait for the bucket.
+                    Ok(None) | Err(RecordReadError::Bucket(_)) => {}
+                    result => return result,
                 }
             }
 
-            let built = match (planner.dead_prefix(until)?, packer) {
-                (Some(target), Some(packer)) => packer.advance(target, &mut Paced::new(pace))?,
-                (Some(target), None) => planner.advance(target, pace)?,
-                (None, _) => None,
-            };
-            if built.is_some() {
-                return Ok(built);
+            if let Some(target) = planner.dead_prefix(until)?
+                && let Some(built) = packer.advance(target, &mut Paced::new(pace))?
+            {
+                return Ok(Some(built));
             }
         }
 
@@ -539,7 +527,7 @@ impl<D: Disk> Archiver<D> {
         // list's is a leftover: this node wrote it but never announced it in the log.
         self.remove(&task.archive, |id| id.serial > list.serial)?;
 
-        let Built { step, bytes, has_only_streams } = match self.plan(task, input, pace, round) {
+        let Built { step, bytes } = match self.plan(task, input, pace, round) {
             Ok(Some(built)) => built,
             Ok(None) | Err(RecordReadError::Missing { .. } | RecordReadError::Log(ReadError::Trimmed { .. })) => {
                 return Ok(());
@@ -567,7 +555,6 @@ impl<D: Disk> Archiver<D> {
             self.store(file.id, &bytes, pace)?;
         }
 
-        round.report.has_only_streams = has_only_streams;
         round.report.step = Some(Step { serial: list.serial + 1, as_of: input.as_of, ..step });
         Ok(())
     }
@@ -600,14 +587,13 @@ impl<D: Disk> Archiver<D> {
         let compacted = input.streams.iter().filter(|stream| stream.may_have_gaps()).map(|stream| (stream.info.id, ()));
         let omits_before = LogOffset::ZERO.into();
         let packer = Packer { planner, compacted: compacted.collect(), omits_before, copied: Default::default() };
-        let packs = input.packs && (!timing.keeps_format_1 || list.is_packed() || !packer.compacted.is_empty());
 
         if (input.has_dead_records || round.has_disk_pressure)
-            && let Some(built) = self.sampling.next(planner, packs.then_some(&packer), &mut self.steps, input, pace)?
+            && let Some(built) = self.sampling.next(&packer, &mut self.steps, input, pace)?
         {
             return Ok(Some(built));
         }
-        if packs { self.steps.next(&packer, input, timing, &mut Paced::new(pace), round) } else { Ok(None) }
+        self.steps.next(&packer, input, timing, &mut Paced::new(pace), round)
     }
 
     fn reserve_bytes(&self) -> u64 {

@@ -1,6 +1,5 @@
 //! Stores and verifies archive files of any format. Format: `snapshot/FORMAT.md`.
 
-pub use super::format_1::frames_in;
 use std::io;
 use std::ops::Range;
 
@@ -8,6 +7,7 @@ use graven_frame::Frame;
 use graven_snapshot::body::Pace;
 use graven_wal::{Disk, DiskFile, WriteMode};
 
+use super::format_1::frames_in;
 pub use super::packed::window::FEATURE_COMPACTED;
 use super::packed::{Cache, PackedFile, checksums_in, window};
 use crate::features::archive::table::{ArchiveFile, CHUNK_BYTES_MAX, FileId, PACKED_BYTES_MAX};

@@ -21,7 +21,6 @@ mod compaction;
 pub mod file;
 pub(crate) mod footprint;
 mod format_1;
-mod format_1_steps;
 pub mod live;
 mod lost;
 pub(crate) mod packed;

@@ -340,7 +340,6 @@ impl<D: Disk> Packer<'_, D> {
         Built {
             step: Step { replaces: main.replaces, file: main_file, packed: Some(packed), ..Step::default() },
             bytes: main_bytes.into_iter().chain(compacted_bytes).collect(),
-            has_only_streams: false,
         }
     }
 }

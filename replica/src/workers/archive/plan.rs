@@ -52,8 +52,6 @@ pub(super) struct Planner<'a, D> {
 pub(super) struct Built {
     pub(super) step: Step,
     pub(super) bytes: Vec<Vec<u8>>,
-    /// Whether the new file is in format 1 and all its records belong to streams.
-    pub(super) has_only_streams: bool,
 }
 
 /// Stratified sampling: splits `0..bytes` into `count` equal parts and picks one position in each.

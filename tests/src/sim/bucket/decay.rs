@@ -91,11 +91,9 @@ impl Cluster {
         let is_quiet = findings.is_empty() && progress.recovery_point_ms.is_some();
         let listing = at_once(Listing::read(bucket, cluster)).unwrap_or_default();
         let mut early = listing.bases().into_iter().rev().filter(|base| Some(base.timestamp_ms) < progress.earliest_ms);
-        // Files of format 1 hold back the next base, and the recovery point then stays behind.
-        let can_catch_up = leader.replica.archive().files.iter().all(|file| file.packed.is_some());
         let is_whole =
             |base| at_once(self.restore((bucket, &listing), base, uploaded.0)).is_ok_and(|end| end >= uploaded.0);
-        if is_quiet && can_catch_up && !early.any(is_whole) {
+        if is_quiet && !early.any(is_whole) {
             return Err(format!("nothing is reported, but no base restores all of {progress:?}"));
         }
         Ok(())
