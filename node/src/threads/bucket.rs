@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_net::wall_clock::now_ms;
-use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
+use graven_protocol::bucket::BucketVerdict;
 use graven_protocol::{NodeValue, NodeValues, Request, Response};
 use graven_raft::Index;
 use graven_replica::features::bucket::findings::Findings;
@@ -407,15 +407,9 @@ impl BucketThread<'_> {
             progress.files_problem = progress.files_problem.or(progress.findings.first_error());
         }
 
-        let level = self.context.log.members.borrow().feature_level;
         if term.is_none() {
-            let why = "the leader has no [bucket] in its graven.toml, or is older, so nothing is uploaded";
+            let why = "the leader has no [bucket] in its graven.toml, so nothing is uploaded";
             progress.log_problem = Some(BucketError::Unavailable(why.to_owned()));
-        } else if level < BUCKET_LEVEL {
-            let why = format!(
-                "uploads need the feature level {BUCKET_LEVEL}, not {level}; see `graven member finish-upgrade`"
-            );
-            progress.log_problem = Some(BucketError::Unavailable(why));
         }
         Some(progress)
     }

@@ -8,7 +8,7 @@ use graven_net::tls::Access;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::archive::{
     ArchiveGoal, ArchiveNow, ArchiveProgress, CLEANUP_POLICY, CreateCompacted, IsCompacted, ListUncompacted,
-    PACKED_LEVEL, SetCompacted, asks_for_compaction, cleanup_policy,
+    SetCompacted, asks_for_compaction, cleanup_policy,
 };
 use graven_protocol::topics::CreateTopic;
 use graven_replica::features::archive::timing::Demand;
@@ -18,7 +18,7 @@ use graven_replica::{LogOffset, Rejection, Replica};
 
 use crate::context::NodeContext;
 use crate::context::archive_state::ArchiveSummary;
-use crate::requests::ask::{check_level, inspect, inspect_linearizable, read_index, report, submit};
+use crate::requests::ask::{inspect, inspect_linearizable, read_index, report, submit};
 use crate::requests::refused::Refused;
 use crate::service::access::reach::check_stream;
 use crate::service::operations::execute::{Change, Execute, Target};
@@ -32,7 +32,6 @@ const NAMES_MAX: usize = 8;
 
 impl Execute for ArchiveNow {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<ArchiveProgress, Refused> {
-        check_level(context.log.members.borrow().feature_level, PACKED_LEVEL)?;
         if context.local.is_embedded {
             let message = "a cluster with an embedded state machine has no archive";
             return Err(Failure::refused(ErrorCode::Usage, message).into());
@@ -85,7 +84,6 @@ impl Execute for CreateCompacted {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
-        check_level(context.log.members.borrow().feature_level, PACKED_LEVEL)?;
         compacted(self.0).execute(context, caller).await
     }
 }
@@ -131,7 +129,7 @@ impl Execute for IsCompacted {
 impl Execute for ListUncompacted {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(u64, Vec<String>), Refused> {
         let list = |tables: &TableView| {
-            let streams = tables.streams().list("", "").filter(|_| tables.feature_level() >= PACKED_LEVEL);
+            let streams = tables.streams().list("", "");
             let mut topics = streams.filter(|topic| !topic.is_compacted() && asks_for_compaction(topic.settings()));
             let names: Vec<String> = topics.by_ref().take(NAMES_MAX).map(|topic| topic.info.name.clone()).collect();
             ((names.len() + topics.count()) as u64, names)

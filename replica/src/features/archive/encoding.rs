@@ -1,7 +1,8 @@
 //! The bincode encoding of the archive's commands and of its checkpoint section; see
 //! `snapshot/FORMAT.md`.
 //!
-//! Values that older nodes can represent are still written in the old encoding.
+//! A value is written in the old encoding if that can represent it. Stored checkpoints depend on
+//! this rule, because a section is accepted only if it encodes to the same bytes again.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -11,8 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use graven_frame::Kind;
-use graven_protocol::archive::COMPACTED_LEVEL;
-use graven_protocol::levels::ARCHIVE_LEVEL;
 use graven_raft::{Index, quorum};
 
 use super::table::{Archive, ArchiveCommand, Step};
@@ -115,7 +113,6 @@ impl ArchiveTask {
     fn without_streams(ctx: &Context, tables: &Tables, until: Option<LogOffset>) -> ArchiveTask {
         let streams = &tables.streams;
         let readable = ctx.log.readable();
-        let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
         let expired_before = tables.expiry.visible().before;
         let until = until.filter(|_| may_offer(ctx, tables) && ctx.knows_its_term());
 
@@ -148,7 +145,7 @@ impl ArchiveTask {
             leads: ctx.leads(),
             is_full: ctx.is_starved(),
             room: ctx.space.room_for_files(),
-            has_streams,
+            has_streams: streams.committed_last_id() > 0,
             plan_input,
         }
     }
@@ -156,7 +153,7 @@ impl ArchiveTask {
 
 fn may_offer(ctx: &Context, tables: &Tables) -> bool {
     let is_settled = tables.archive.pending().next().is_none();
-    ctx.not_serving().is_none() && !ctx.keeps_log_for_machine() && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
+    ctx.not_serving().is_none() && !ctx.keeps_log_for_machine() && is_settled
 }
 
 /// The highest offset up to which archiving can free space. The log after it must stay on disk,
@@ -178,7 +175,7 @@ fn slowest_cursors(tables: &Tables) -> IdMap<StreamOffset> {
 
 /// The log entry that records how far each stream is compacted by the archive change in `report`;
 /// `None` if no such entry is needed. It must be logged before the change itself.
-pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -> Option<ControlEntry> {
+pub(crate) fn removals(tables: &Tables, report: &ArchiveReport) -> Option<ControlEntry> {
     let is_news = |(id, removals): &(&u64, &Removals)| {
         let known = tables.streams.latest(**id).and_then(|row| row.removals()).unwrap_or_default();
         removals.in_stream.end > known.in_stream.end || removals.tombstones_as_of > known.tombstones_as_of
@@ -186,8 +183,7 @@ pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -
     let news = report.removals.iter().filter(is_news).map(|(id, removals)| StreamCommand::Removed(*id, *removals));
     let commands = Vec::from_iter(news);
 
-    let is_needed = !commands.is_empty() && ctx.feature_level() >= COMPACTED_LEVEL;
-    is_needed.then(|| ControlEntry::new(Kind::RESERVE_COMMAND, encode_commands(&commands)))
+    (!commands.is_empty()).then(|| ControlEntry::new(Kind::RESERVE_COMMAND, encode_commands(&commands)))
 }
 
 /// The log entry that announces the change to the archive's files that `report` proposes; `None` if

@@ -38,7 +38,7 @@ impl Replica {
         self.checkpoints.needs_no_log_before(report.front);
         self.ctx.space.archive_bytes = report.local_bytes;
 
-        let removals = holders::removals(&self.ctx, &self.tables, &report);
+        let removals = holders::removals(&self.tables, &report);
         if let Some(entry) = holders::offer(&self.ctx, &self.tables, report) {
             let are_removals_logged = match removals {
                 Some(removals) => self.propose(now, removals).is_ok(),

@@ -25,7 +25,6 @@ use crate::offsets::LogOffset;
 use crate::tables::table::Table;
 use crate::tables::tags;
 use crate::trims::table::Trims;
-pub use graven_protocol::levels::ARCHIVE_LEVEL;
 
 /// Maximum number of archive files, if all have the older format 1. With log segments of the
 /// default size, they hold between one and two TiB.
@@ -264,8 +263,8 @@ impl FileList {
         ((self.weight() + PACKED_PER_FILE - 1) * 100 / (FILES_MAX * PACKED_PER_FILE)) as u64
     }
 
-    /// Whether this file list requires the feature level
-    /// [`PACKED_LEVEL`](graven_protocol::archive::PACKED_LEVEL).
+    /// Whether this list has packed files or a complete tail, which the encoding for lists of
+    /// format 1 files cannot represent.
     #[must_use]
     pub fn is_packed(&self) -> bool {
         self.whole_offsets > 0 || self.files.iter().any(|file| file.packed.is_some())

@@ -8,8 +8,6 @@
 //! - a `UploadPin` keeps the replica from deleting entries that still await their upload.
 
 use graven_frame::Kind;
-use graven_protocol::bucket::BUCKET_LEVEL;
-use graven_protocol::levels::FINDINGS_LEVEL;
 use graven_raft::Index;
 
 use crate::context::{Context, ControlEntry};
@@ -41,14 +39,12 @@ pub struct BucketTask {
     pub(crate) checkpoint_offset: LogOffset,
     /// The named snapshots, including those that are still being replicated.
     pub(crate) snapshots: Vec<SnapshotMeta>,
-    /// Whether all nodes support replicated [`Findings`], which name missing or damaged objects.
-    pub(crate) replicates_findings: bool,
 }
 
 impl BucketTask {
     /// Copies the committed state. `None` unless this node leads, and knows all committed entries.
     pub(crate) fn of(ctx: &Context, tables: &Tables, checkpoints: &[DurableCheckpoint]) -> Option<BucketTask> {
-        if ctx.not_serving().is_some() || !ctx.knows_its_term() || ctx.feature_level() < BUCKET_LEVEL {
+        if ctx.not_serving().is_some() || !ctx.knows_its_term() {
             return None;
         }
 
@@ -63,7 +59,6 @@ impl BucketTask {
             checkpoint: checkpoint.map(|checkpoint| checkpoint.index),
             checkpoint_offset: checkpoint.map_or(LogOffset::ZERO, |checkpoint| checkpoint.next_offset),
             snapshots: named_snapshots(tables),
-            replicates_findings: ctx.feature_level() >= FINDINGS_LEVEL,
         })
     }
 

@@ -14,8 +14,7 @@ use crate::features::archive::table::{ArchiveFile, FileId, FileList};
 /// the cluster writes there too. Only recent manifests need this check.
 const CLAIMS_MAX: usize = 16;
 
-/// A command that changes the replicated state of the bucket. It needs the feature level
-/// [`BUCKET_LEVEL`](graven_protocol::bucket::BUCKET_LEVEL).
+/// A command that changes the replicated state of the bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BucketCommand {
     /// Marks archive files as uploaded to the bucket and read back. The `u128` is the id of the
@@ -24,7 +23,7 @@ pub enum BucketCommand {
     Uploaded(u128, Vec<FileId>),
     /// Announces that the leader is about to write this backup manifest (base) to the bucket.
     Claim(BaseName),
-    /// Replaces the list of missing, damaged or unreadable objects. Needs the feature level 13.
+    /// Replaces the list of missing, damaged or unreadable objects.
     Findings(Findings),
 }
 

@@ -243,7 +243,7 @@ impl<D: Disk> BucketUploader<D> {
         let uploaded = (!files.is_empty()).then_some(BucketCommand::Uploaded(task.cluster, files));
 
         let findings = inventory.published(task.cluster);
-        let has_news = task.replicates_findings && findings != *task.archive.findings;
+        let has_news = findings != *task.archive.findings;
         let findings = has_news.then_some(BucketCommand::Findings(findings));
 
         if let Some(command) = claim.map(BucketCommand::Claim).or(findings).or(uploaded) {

@@ -13,10 +13,10 @@
 //!
 //! In a compacted stream, a missing previous append proves no trim: compaction may have removed it.
 //!
-//! An append's size is unknown if it was written before feature level 14, has more than 65,535
-//! records, or ends what a fork inherits. A trim of the stream then stores the end in the table as
-//! well. Without that, the append counts as unread unless the log shows that it ends before the
-//! reader's offset.
+//! An append's size is unknown if the next append's header lacks it, as in old logs. It is also
+//! unknown if the append has more than 65,535 records, or ends what a fork inherits. A trim of the
+//! stream then stores the end in the table as well. Without that, the append counts as unread
+//! unless the log shows that it ends before the reader's offset.
 
 use std::sync::Arc;
 
