@@ -59,7 +59,7 @@ pub struct FileId {
 
 /// The metadata of an archive file, as stored in the file list.
 ///
-/// The offsets are `u64`, because existing programs can read them through `graven::backup`.
+/// The offsets are `u64`, because programs can read them through `graven::backup`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ArchiveFile {
@@ -152,13 +152,6 @@ impl ArchiveFile {
         self.packed.map_or(FileClass::Main, |packed| packed.lane)
     }
 
-    /// The former name of [`ArchiveFile::class`].
-    #[deprecated(note = "renamed to `class`")]
-    #[must_use]
-    pub fn lane(&self) -> FileClass {
-        self.class()
-    }
-
     /// Size of the file's appends without compression.
     #[must_use]
     pub fn raw_bytes(&self) -> u64 {
@@ -188,7 +181,7 @@ impl ArchiveFile {
 
 /// The list of archive files. Together they hold all live records before `front`.
 ///
-/// The fields are `u64`, because existing programs can read them through `graven::backup`.
+/// The fields are `u64`, because programs can read them through `graven::backup`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileList {
     /// Serial number of the last change to this list that was announced in the log; 0 if the log
@@ -277,13 +270,6 @@ impl FileList {
         if class == FileClass::Main { main } else { compacted }
     }
 
-    /// The former name of [`FileList::files_of`].
-    #[deprecated(note = "renamed to `files_of`")]
-    #[must_use]
-    pub fn lane(&self, class: FileClass) -> &[ArchiveFile] {
-        self.files_of(class)
-    }
-
     /// The files of both file classes, by descending end offset.
     pub fn newest_first(&self) -> impl Iterator<Item = &ArchiveFile> {
         let mut classes = [FileClass::Main, FileClass::Compacted].map(|class| self.files_of(class));
@@ -297,13 +283,6 @@ impl FileList {
     #[must_use]
     pub fn complete_from(&self) -> LogOffset {
         self.front().saturating_sub(self.whole_offsets)
-    }
-
-    /// Like [`FileList::complete_from`], but returns a plain number.
-    #[deprecated(note = "use `complete_from`")]
-    #[must_use]
-    pub fn whole_from(&self) -> u64 {
-        self.complete_from().0
     }
 
     /// Total size of the files' appends without compression.
