@@ -56,12 +56,4 @@ pub use graven_replica::membership as members;
 /// these paths.
 #[cfg(feature = "embed")]
 #[doc(hidden)]
-pub mod replica {
-    pub use graven_replica::features::*;
-    pub use graven_replica::*;
-
-    pub mod disk {
-        pub use graven_replica::disk::*;
-        pub use graven_replica::features::replay;
-    }
-}
+pub use graven_replica as replica;

@@ -8,14 +8,11 @@
 //! | | `bulk` | fetching frames, checkpoints and snapshots from another node |
 //! | graven's clients | [`client`] | the client library |
 //! | | `server` | the node's listener for clients |
-//! | | [`protocol`] | the messages between the two |
 //! | shared | [`tls`] | the certificate authority, and the certificates of nodes and clients |
-//! | | [`transport`], [`wire`] | sockets and QUIC settings; the encoding of control messages |
-//! | | `raw` | plain QUIC for measurements |
 //!
-//! `peer`, `bulk`, `server` and `raw` need the feature `peer`.
+//! `peer`, `bulk` and `server` need the feature `peer`.
 //!
-//! No public function or type outside of [`tls`] and [`transport`] exposes a type of quinn.
+//! No public function or type outside of [`tls`] exposes a type of quinn.
 
 #[macro_use]
 mod debug;
@@ -31,8 +28,6 @@ mod framing;
 pub mod fuzzing;
 mod host;
 mod limits;
-#[doc = include_str!("../PROTOCOL.md")]
-pub mod protocol;
 #[cfg(feature = "peer")]
 mod raft;
 #[cfg(feature = "peer")]
@@ -42,15 +37,16 @@ pub mod tls;
 #[doc(no_inline)]
 pub use bytes::Bytes;
 #[cfg(feature = "peer")]
-pub use endpoint::raw;
-pub use endpoint::transport;
 #[doc(hidden)]
-pub use endpoint::{in_process, resolve};
+pub use endpoint::raw;
+#[doc(hidden)]
+pub use endpoint::{in_process, resolve, transport};
+#[doc(hidden)]
 pub use framing::wire;
 #[doc(no_inline)]
 pub use graven_frame::{self as frame, Frame};
 #[doc(hidden)]
-pub use graven_protocol::incarnation;
+pub use graven_protocol::{self as protocol, incarnation};
 #[doc(hidden)]
 pub use host::{lock, task, text_file, wall_clock};
 #[cfg(feature = "peer")]

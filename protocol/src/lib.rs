@@ -49,13 +49,6 @@ pub use streaming::{
     first_append, partitioner, scheduled, stream_retention, stream_sets, streams, topic_info, topic_work, topics, work,
 };
 
-#[allow(deprecated, reason = "former names stay")]
-pub use self::cluster::health::PlaceHealth;
-#[allow(deprecated, reason = "former names stay")]
-pub use self::cluster::stages::Spread;
-#[allow(deprecated, reason = "former names stay")]
-pub use self::cluster::status::Behind;
-
 /// Maximum size of a control message. Most have a few hundred bytes; a status report on seven nodes
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;

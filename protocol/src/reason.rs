@@ -85,6 +85,7 @@ impl Numbering {
 
 impl Failure {
     /// Decodes why a write was refused. `numbering` tells which kind of producer sent the write.
+    #[doc(hidden)]
     #[must_use]
     pub fn reason(&self, numbering: Numbering) -> Reason {
         match self.code {

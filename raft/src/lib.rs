@@ -56,19 +56,19 @@
 //! | `quorum`, `membership`, `change` | majorities; rules for the next membership; computing it |
 //! | `read_index`, `transfer`, `free_space` | linearizable reads, leadership transfer, full disks |
 //! | `wal` (feature `wal`) | conversions to and from the types of `graven-wal` |
-//! | [`invariants`] | checks that tests and the simulator run after every step |
+//! | `invariants` | checks that tests and the simulator run after every step |
 
 mod candidate;
 mod catch_up;
 mod change;
 mod config;
 mod core;
-mod deprecated;
 mod errors;
 #[cfg(feature = "all-tests")]
 mod fingerprint;
 mod follower;
 mod free_space;
+#[doc(hidden)]
 pub mod invariants;
 mod leader;
 mod log;
@@ -78,6 +78,7 @@ mod output;
 mod paths;
 mod persist;
 mod progress;
+#[doc(hidden)]
 pub mod quorum;
 mod read_index;
 mod replicate;
@@ -90,8 +91,6 @@ pub mod wal;
 pub use change::{Change, ChangeError};
 pub use config::{Config, ConfigError, Restored};
 pub use core::Core;
-#[allow(deprecated)]
-pub use deprecated::Room;
 pub use errors::{ProposeError, ReadError, TransferError};
 pub use free_space::ClusterSpace;
 pub use message::{AppendHead, ConflictHint, Message, Report};

@@ -175,7 +175,7 @@ pub enum OpenError {
     /// A [`crate::Journal`] was opened as a plain log, or another log as a journal.
     #[error("the directory holds another kind of log; `Journal` and `Wal::open_or_create` each open only their own")]
     WrongKind,
-    /// A change of the log's identity is not complete ([`crate::change_identity`]).
+    /// A change of the log's identity is not complete.
     #[error("`graven recover` was interrupted while it changed the identity of this log; run it again")]
     ChangingIdentity,
     /// The journal file `adopting`, which records an unfinished change of the log's identity, is

@@ -22,10 +22,6 @@ use crate::repair::{TolerantDisk, UnreadableRange};
 use crate::storage::disk::{Disk, DiskFile};
 use crate::types::{HardState, Identity, LogBase, Options, TermRun};
 
-#[allow(deprecated, reason = "old names stay usable")]
-pub use crate::deprecated::{RepairPlan, repair};
-pub use crate::salvage::Consent;
-
 /// What [`scan`] or [`verify`] found in a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inspection {

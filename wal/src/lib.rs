@@ -2,8 +2,8 @@
 #![doc = "\n\n"]
 #![doc = include_str!("../FORMAT.md")]
 
+#[doc(hidden)]
 pub mod change_identity;
-mod deprecated;
 mod error;
 mod format;
 #[cfg(feature = "fuzzing")]
@@ -27,8 +27,6 @@ mod types;
 mod writer;
 
 pub use bytes::Bytes;
-#[allow(deprecated, reason = "old names stay usable")]
-pub use deprecated::{Room, adopt, mend};
 pub use error::{AppendError, CreateError, Damage, Location, OpenError, ReadError, SegmentId};
 pub use graven_frame as frame;
 pub use graven_frame::Frame;

@@ -1,8 +1,8 @@
-//! Three ways to run a node: as the `daemon`, as a `Server` that embeds the daemon in a
-//! program, or as a [`Node`] with the program's own state machine. The first two need the feature
-//! `node`.
+//! Two ways to run a node in a program: as a `Server`, which embeds the daemon and needs the
+//! feature `node`, or as a [`Node`] with the program's own state machine.
 
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod daemon;
 mod embedded;
 mod lifecycle;
@@ -21,6 +21,8 @@ pub use graven_net::server::LeaderView;
 pub use graven_node::embedded::{
     ApplyError, Counters, LocalStream, NodeError, Offset, Proposal, StateMachine, WriteSnapshot,
 };
+#[cfg(feature = "node")]
+pub use graven_node::start::daemon::DaemonError;
 pub use graven_node::{Counter, Fatal, StartError, Stat};
 pub use graven_raft::{NodeId, Role, Term, Tick};
 #[doc(inline)]

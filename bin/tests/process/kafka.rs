@@ -7,7 +7,7 @@ use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _};
 use graven_frame::{Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
-use graven_net::protocol::kafka::{put_bytes, put_varint};
+use graven_net::protocol::record_meta::{put_bytes, put_varint};
 use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_wal::{LogBase, Options, RealDisk, Wal};
 

@@ -16,7 +16,6 @@ fn init_refuses_zones_that_make_no_sense_and_creates_nothing() {
         (&["--zone", "n1=a b"], "letters, digits"),
         (&["--zone", "a"], "NAME=ZONE"),
         (&["--set", "raft.leader_zones=[\"\"]"], "raft.leader_zones"),
-        (&["--set", "raft.congestion=reno"], "cubic"),
     ] {
         let refused = run([&["init", "--dir", dir, "--node", "n1=127.0.0.1:1"], options].concat()).expect(2);
         assert!(refused.stderr.contains(cause), "{options:?}: {}", refused.stderr);

@@ -33,16 +33,16 @@ pub use graven_protocol::locks::{LockHolder, LockKind};
 pub use graven_protocol::receipts::Receipt;
 pub use graven_protocol::scheduled::{Due, Scheduled};
 pub use graven_protocol::stream_retention::{Keep, StreamChanges, StreamDetails, StreamRetention};
-pub use graven_protocol::streams::{StreamAttributes, StreamInfo};
+pub use graven_protocol::stream_sets::StreamSet;
+pub use graven_protocol::streams::{StreamAttributes, StreamInfo, StreamSource, StreamStart};
 pub use graven_protocol::topic_work::{PartitionCursor, TopicCursorInfo};
 pub use graven_protocol::transactions::{Appended, Committed};
 pub use graven_protocol::work::{CursorInfo, Unfinished, WorkRecord};
-#[allow(deprecated, reason = "former names stay")]
 pub use graven_protocol::{
-    Behind, Bounds, ClusterStatus, DamagedRange, Detail, ErrorCode, Failure, FollowerLag, LatencyHistogram,
-    MemberChange, MemberEntry, MemberList, MemberReport, MemberRole, NewMember, NodeHealth, NodeReport, NodeRole,
-    NodeState, NodeStats, NodeStatus, NodeValue, NodeValues, Outcome, SnapshotEntry, SnapshotInfo, SnapshotState,
-    Spread, Stage, StageTimes,
+    Bounds, ClusterStatus, DamagedRange, Detail, ErrorCode, Failure, FollowerLag, LatencyHistogram, MemberChange,
+    MemberEntry, MemberList, MemberReport, MemberRole, NewMember, NodeHealth, NodeReport, NodeRole, NodeState,
+    NodeStats, NodeStatus, NodeValue, NodeValues, Outcome, PeerHealth, SnapshotEntry, SnapshotInfo, SnapshotState,
+    SocketHealth, Stage, StageTimes, StorageHealth, SyncHealth, TokenInfo, Usage,
 };
 use graven_protocol::{Request, Response};
 use tokio::task::AbortHandle;

@@ -15,7 +15,6 @@ use quinn_proto::HashedConnectionIdGenerator;
 use rustls::crypto::hmac;
 use rustls::crypto::tls13::OkmBlock;
 
-pub use crate::endpoint::congestion::Congestion;
 use crate::endpoint::congestion::CubicFactory;
 #[cfg(feature = "peer")]
 use crate::endpoint::runtime::EndpointRuntime;

@@ -44,12 +44,6 @@ impl AppendReply {
         self.answer(result)
     }
 
-    /// The former name of [`AppendReply::done_deferred`].
-    #[deprecated(note = "renamed to `done_deferred`")]
-    pub fn done_among_others(self, result: Result<Ack, Rejection>) -> Option<DeferredWake> {
-        self.done_deferred(result)
-    }
-
     /// A number, from 1, that identifies the appending client on this node. All connections of a
     /// client share the number. A client that disconnects completely may get a new number.
     #[must_use]

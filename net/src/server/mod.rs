@@ -26,13 +26,12 @@ use graven_frame::{Frame, Group};
 pub use graven_protocol::append::{Ack, Rejection};
 pub use graven_protocol::backup::{BackupHead, BackupRequest};
 pub use graven_protocol::feed::{Start, SubscribeRequest};
-pub use graven_protocol::keys::{KeyChange, KeyRange, KeyReply, KeyWrite};
+pub use graven_protocol::keys::{KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite};
 pub use graven_protocol::snapshots::{GetRequest, PutAnswer, PutRequest, SnapshotEntry, SnapshotInfo, SnapshotState};
-#[allow(deprecated, reason = "former names stay")]
 pub use graven_protocol::{
     Bounds, DamagedRange, ErrorCode, Failure, LeaderView, MemberChange, MemberEntry, MemberList, MemberReport,
-    MemberRole, NodeHealth, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Outcome, PeerHealth, PlaceHealth,
-    Request, Response, SocketHealth, StorageHealth, SyncHealth, Usage,
+    MemberRole, NodeHealth, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Outcome, PeerHealth, Request,
+    Response, SocketHealth, StorageHealth, SyncHealth, Usage,
 };
 pub use listener::{Server, ServerConfig, ServerStats, StartError};
 pub use local::AppendsDone;
@@ -44,6 +43,7 @@ use tokio::sync::watch;
 
 use crate::peer::ForwardedStream;
 pub use crate::tls::Role;
+pub use crate::transport::{Mtu, ResetKey};
 
 mod answers;
 pub(crate) mod append;
@@ -72,10 +72,6 @@ mod tcp_connection;
 mod tcp_executor;
 mod tcp_listener;
 mod violation;
-
-/// The former name of [`ListenerHandle`].
-#[deprecated(note = "renamed to `ListenerHandle`")]
-pub type ForwardedClients = ListenerHandle;
 
 /// Executes the requests of clients. Called on the listener's tokio runtime, from many tasks
 /// concurrently.
@@ -390,7 +386,3 @@ pub enum FeedItem {
     /// stream.
     End(Failure),
 }
-
-/// The former name of [`DeferredWake`].
-#[deprecated(note = "renamed to `DeferredWake`")]
-pub type Unheard = DeferredWake;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use graven_net::protocol::snapshot::{
+use graven_net::protocol::snapshots::{
     BlockHead, BodyDigest, CHUNK_BYTES, PutAnswer, PutRequest, chunk_head, end_block, message_block,
 };
 use graven_net::protocol::{Failure, Hello, StreamKind};

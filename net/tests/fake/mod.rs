@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use graven_frame::{Body, Chain, Frame, Group, HeaderSpec, Kind};
 use graven_net::client::{Client, ClientConfig, ConnectError};
-use graven_net::protocol::snapshot::CHUNK_BYTES;
+use graven_net::protocol::snapshots::CHUNK_BYTES;
 use graven_net::server::{
     Ack, AppendReply, BackupHead, BackupRequest, Bounds, Busy, Caller, ErrorCode, Failure, Feed, FeedItem, GetRequest,
     KeyPage, KeyRange, LeaderView, MemberReport, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Opened,

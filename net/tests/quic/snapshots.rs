@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use graven_net::client::{ErrorCode, Outcome};
-use graven_net::protocol::snapshot::{BLOCK_BYTES, CHUNK_BYTES, PutAnswer, PutRequest, message_block};
+use graven_net::protocol::snapshots::{BLOCK_BYTES, CHUNK_BYTES, PutAnswer, PutRequest, message_block};
 use graven_net::protocol::{ALPN, StreamKind};
 use graven_net::tls::Role;
 use graven_net::wire;

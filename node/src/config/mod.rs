@@ -19,7 +19,6 @@ use std::time::Duration;
 use graven_net::text_file;
 pub use graven_net::tls::PortFiles;
 use graven_net::tls::{hide_keys, looks_like_key};
-pub use graven_net::transport::Congestion;
 use graven_protocol::zones::check_zone;
 pub use graven_replica::Retention;
 use serde::Deserialize;
@@ -58,8 +57,6 @@ pub struct NodeConfig {
     pub raft: RaftSection,
     /// `raft.leader_zones`: where the leader should be. Empty if it may be anywhere.
     pub leader_zones: Vec<String>,
-    /// `raft.congestion`, which has no effect.
-    pub congestion: Congestion,
     pub wal: WalSection,
     pub limits: Limits,
     pub retention: Retention,
@@ -311,7 +308,6 @@ impl NodeConfig {
                 disk_stall_ms: raw.raft.disk_stall_ms,
             },
             leader_zones: raw.raft.leader_zones,
-            congestion: raw.raft.congestion,
             wal: WalSection {
                 segment_bytes: raw.wal.segment_bytes.0,
                 sync: raw.wal.sync,
@@ -583,7 +579,9 @@ struct RawRaft {
     election_ms: u64,
     disk_stall_ms: u64,
     leader_zones: Vec<String>,
-    congestion: Congestion,
+    /// Has no effect. It is accepted because stored files may contain it.
+    #[serde(rename = "congestion")]
+    _congestion: Option<String>,
 }
 
 /// The default of `raft.election_ms`.
@@ -597,7 +595,7 @@ impl Default for RawRaft {
             election_ms: ELECTION_MS,
             disk_stall_ms: 1000,
             leader_zones: Vec::new(),
-            congestion: Congestion::default(),
+            _congestion: None,
         }
     }
 }

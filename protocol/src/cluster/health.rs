@@ -121,7 +121,3 @@ impl StorageHealth {
         matches!(self.filesystem.as_str(), "tmpfs" | "ramfs")
     }
 }
-
-/// The former name of [`StorageHealth`].
-#[deprecated(note = "renamed to `StorageHealth`")]
-pub type PlaceHealth = StorageHealth;

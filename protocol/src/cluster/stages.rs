@@ -100,10 +100,6 @@ pub struct LatencyHistogram {
     pub counts: Vec<(u16, u64)>,
 }
 
-/// The former name of [`LatencyHistogram`].
-#[deprecated(note = "renamed to `LatencyHistogram`")]
-pub type Spread = LatencyHistogram;
-
 /// Number of buckets in a [`LatencyHistogram`]. The last one counts all latencies of 18 minutes or
 /// more.
 pub const BUCKETS: usize = 432;

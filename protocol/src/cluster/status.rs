@@ -139,10 +139,6 @@ const FALLS_BEHIND_CHECKPOINTS: u64 = 2;
 /// burst of appends, the lag stops growing sooner.
 const FALLS_BEHIND_GROWING_MS: u64 = 10_000;
 
-/// The former name of [`FollowerLag`].
-#[deprecated(note = "renamed to `FollowerLag`")]
-pub type Behind = FollowerLag;
-
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct DamagedRange {

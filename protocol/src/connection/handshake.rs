@@ -76,11 +76,4 @@ impl LeaderView {
     pub fn unknown(term: u64) -> LeaderView {
         LeaderView { term, leader: None, address: None }
     }
-
-    /// The former name of [`LeaderView::unknown`].
-    #[deprecated(note = "renamed to `unknown`")]
-    #[must_use]
-    pub fn nobody(term: u64) -> LeaderView {
-        LeaderView::unknown(term)
-    }
 }

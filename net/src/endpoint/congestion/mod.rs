@@ -21,19 +21,6 @@ use quinn_proto::RttEstimator;
 
 use self::tolerant::TolerantCubic;
 
-/// The values of the setting `raft.congestion`. Both values select the same controller: a variant
-/// of Cubic that tolerates random loss.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum Congestion {
-    /// The default.
-    #[default]
-    Cubic,
-    /// Has the same effect as `Cubic`. In earlier versions it was the choice for lossy links.
-    Bbr,
-}
-
 /// Builds the controller of each new connection, and of each new path after a migration.
 pub(crate) struct CubicFactory {
     /// Initial congestion window in bytes.

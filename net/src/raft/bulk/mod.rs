@@ -33,7 +33,6 @@ use serde::{Deserialize, Serialize};
 pub use crate::limits::rate_limit::RateLimit;
 use crate::peer::Roster;
 pub use crate::tls::ALPN_BULK;
-use crate::transport::Congestion;
 
 mod client;
 mod exchange;
@@ -52,12 +51,6 @@ pub trait BulkSource: Send + Sync + 'static {
     /// The current members, who are allowed to fetch. Nodes that joined too recently to appear in
     /// this list are allowed, too.
     fn roster(&self) -> Roster;
-
-    /// Unused: the server never calls this method.
-    #[deprecated(note = "all connections have the same congestion controller")]
-    fn congestion(&self) -> Congestion {
-        Congestion::default()
-    }
 
     /// Reads log entries (frames) from `wanted.first` up to at most `wanted.last`. Returns as many
     /// as fit into `max_bytes`, but at least one. The implementation must verify them: a node sends
@@ -269,13 +262,3 @@ pub const SNAPSHOTS_MAX: usize = 4096;
 
 /// Close code: the fetching side has finished.
 pub const CLOSE_DONE: u32 = 0;
-
-/// The former name of [`RateLimit`].
-#[deprecated(note = "renamed to `RateLimit`")]
-pub type Pace = RateLimit;
-/// The former name of [`FrameRange`].
-#[deprecated(note = "renamed to `FrameRange`")]
-pub type Wanted = FrameRange;
-/// The former name of [`FrameFilter`].
-#[deprecated(note = "renamed to `FrameFilter`")]
-pub type Only = FrameFilter;

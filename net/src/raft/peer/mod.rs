@@ -87,8 +87,10 @@ use crate::endpoint::runtime::EndpointRuntime;
 use crate::lock::lock;
 use crate::task::{boxed, supervised};
 use crate::tls::{ALPN_PEER, Credentials, Identity, TlsError, TlsIdentity};
-use crate::transport::{self, Congestion, Profile, WINDOW_BYTES_MAX};
+use crate::transport::{self, Profile, WINDOW_BYTES_MAX};
+pub use crate::transport::{Mtu, ResetKey, SocketBuffers};
 use crate::wire;
+pub use crate::wire::WireError;
 
 /// The running transport between this node and its peers. Dropping the `PeerPlane` closes every
 /// connection.
@@ -194,10 +196,6 @@ impl PeerPlane {
         outgoing::set_members(&self.context, roster);
     }
 
-    /// Does nothing.
-    #[deprecated(note = "all connections have the same congestion controller")]
-    pub fn set_congestion(&self, _congestion: Congestion) {}
-
     /// Queues a control message without waiting. A message that cannot be queued is dropped, as if
     /// the network had lost it.
     ///
@@ -267,13 +265,6 @@ impl PeerPlane {
     #[must_use]
     pub fn unknown_member(&self, node: NodeId) -> Option<RosterEntry> {
         lock(&self.context.unknown_members).get(node).cloned()
-    }
-
-    /// The former name of [`PeerPlane::unknown_member`].
-    #[deprecated(note = "renamed to `unknown_member`")]
-    #[must_use]
-    pub fn guest(&self, node: NodeId) -> Option<RosterEntry> {
-        self.unknown_member(node)
     }
 
     /// A snapshot of the traffic counters and QUIC measurements for every peer.

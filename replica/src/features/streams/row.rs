@@ -626,15 +626,6 @@ impl Stream {
         self.validate_borrowed(&head.borrowed())
     }
 
-    /// The former name of [`Stream::validate`].
-    ///
-    /// # Errors
-    /// As [`Stream::validate`].
-    #[deprecated(note = "renamed to `validate`")]
-    pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
-        self.validate(head)
-    }
-
     pub(super) fn validate_borrowed(&self, head: &StreamHeadRef<'_>) -> Result<(), StreamRefusal> {
         if self.info.is_closed {
             if let Some(producer) = head.named_producer()
