@@ -15,7 +15,7 @@ use graven::{Client, ClientConfig};
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_net::fuzzing;
 use graven_net::protocol::append::encode_prefix;
-use graven_net::protocol::{ALPN, Request, StreamKind};
+use graven_net::protocol::{ALPN, FEATURE_LEVEL, Request, StreamKind};
 use graven_net::server::{Start, SubscribeRequest};
 use graven_net::tls::{ALPN_PEER, Authority, Role, Validity};
 use graven_net::wire;
@@ -535,7 +535,8 @@ fn garbage_of_a_peer_whose_key_was_stolen_brings_no_node_down() {
                     let bytes = if lane == 1 { seed[1..].to_vec() } else { seed };
                     let connection = attacker.dial(address).await.expect("a node's certificate");
                     let id = node(target)["id"].as_u64().expect("an id");
-                    let hello = (scene.authority.cluster(), 3_u64, id, incarnation, 77_u64, lane, 1_u32, "127.0.0.1:1");
+                    let hello =
+                        (scene.authority.cluster(), 3_u64, id, incarnation, 77_u64, lane, FEATURE_LEVEL, "127.0.0.1:1");
                     let hello = wire::encode::<2048>(&hello).expect("encodes");
                     let len = u32::try_from(hello.len()).expect("short").to_le_bytes();
                     exchange(&connection, &[b"GRVPEER\0\x01\0\x01\0", &len[..], &hello].concat()).await;

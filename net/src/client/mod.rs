@@ -159,7 +159,8 @@ impl Client {
     ///
     /// # Errors
     /// `unauthenticated` when one side refuses the other's certificate; `config` when the
-    /// certificate files cannot be used; `unavailable` when no node answers within the timeout.
+    /// certificate files cannot be used, or when the nodes or this client must be upgraded;
+    /// `unavailable` when no node answers within the timeout.
     pub async fn connect(config: ClientConfig) -> Result<Client, ConnectError> {
         Client::lazy(config)?.connected().await
     }

@@ -15,10 +15,10 @@ use graven_protocol::snapshots::{BodyDigest, GetRequest, PutRequest, chunk_head,
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::{Producer, StreamAttributes, StreamInfo, StreamSource, StreamStart};
 use graven_protocol::{
-    Bounds, DamagedRange, ErrorCode, Failure, FollowerLag, Hello, LatencyHistogram, LeaderView, MemberChange,
-    MemberEntry, MemberList, MemberRole, NewMember, NodeHealth, NodeReport, NodeStats, NodeStatus, NodeValue,
-    NodeValues, PeerHealth, Request, Response, SnapshotEntry, SnapshotInfo, SnapshotState, StageTimes, StreamKind,
-    TokenInfo,
+    Bounds, DamagedRange, ErrorCode, FEATURE_LEVEL, Failure, FollowerLag, Hello, LatencyHistogram, LeaderView,
+    MemberChange, MemberEntry, MemberList, MemberRole, NewMember, NodeHealth, NodeReport, NodeStats, NodeStatus,
+    NodeValue, NodeValues, PeerHealth, Request, Response, SnapshotEntry, SnapshotInfo, SnapshotState, StageTimes,
+    StreamKind, TokenInfo, VERSION,
 };
 use graven_raft::{ConflictHint, Index, LogId, Message, Report, Term};
 
@@ -70,7 +70,12 @@ pub fn messages() -> Vec<Message> {
 pub(super) fn streams() -> Vec<Vec<u8>> {
     let examples = |kind: StreamKind| match kind {
         StreamKind::Hello => {
-            vec![encoded(&Hello { oldest: 1, newest: 1, feature_level: 1, software: "0.1.0".to_owned() })]
+            vec![encoded(&Hello {
+                oldest: VERSION,
+                newest: VERSION,
+                feature_level: FEATURE_LEVEL,
+                software: "1.0".to_owned(),
+            })]
         }
         StreamKind::Unary => requests().iter().map(encoded).collect(),
         StreamKind::Append | StreamKind::NumberedAppend => vec![group_on_stream(1, 5)],

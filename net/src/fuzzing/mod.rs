@@ -362,7 +362,15 @@ fn known_peer() -> (Roster, Verified) {
 }
 
 fn local() -> LocalNode {
-    LocalNode { cluster: 7, node: NodeId(1), incarnation: 11, boot: 1, feature_level: 1, advertised: "h:1".to_owned() }
+    LocalNode {
+        cluster: 7,
+        node: NodeId(1),
+        incarnation: 11,
+        boot: 1,
+        feature_level: 1,
+        min_feature_level: 0,
+        advertised: "h:1".to_owned(),
+    }
 }
 
 fn encoded(value: &impl Serialize) -> Vec<u8> {

@@ -153,7 +153,7 @@ pub(super) async fn greet<S: Service>(
             // Clients often close a connection before sending their hello message, so this is
             // logged only at debug level: a client dials several nodes and keeps the first that
             // answers.
-            if connection.close_reason().is_some() {
+            if connection.close_reason().is_some() && !matches!(cause, Violation::Incompatible(_)) {
                 tracing::debug!(client = %caller.name, "connection lost before the hello: {cause}");
             } else {
                 context.log(|more| tracing::info!(client = %caller.name, "connection closed: {cause}{more}"));
@@ -184,8 +184,9 @@ async fn exchange_hellos<S: Service>(
     let welcome = match welcome_for(context, node, &hello) {
         Ok(welcome) => welcome,
         Err(failure) => {
+            let violation = Violation::Incompatible(failure.message.clone());
             streams::write_message(&mut send, &HelloReply::Refused(failure)).await;
-            return Err(Violation::NoCommonVersion);
+            return Err(violation);
         }
     };
 
@@ -200,9 +201,10 @@ async fn exchange_hellos<S: Service>(
     Ok(ClientVersion(version))
 }
 
-/// Builds the reply to the client's `hello`, with `node` as the node's name. Fails if there is no
-/// common protocol version.
+/// Builds the reply to the client's `hello`, with `node` as the node's name. Fails if the client's
+/// feature level is too low, or if there is no common protocol version.
 pub(super) fn welcome_for<S>(context: &ServerContext<S>, node: &str, hello: &Hello) -> Result<Welcome, Failure> {
+    hello.check_level()?;
     if hello.oldest > VERSION || hello.newest < OLDEST_VERSION {
         let message = format!(
             "client speaks versions {} to {} of the client protocol, node {} speaks {OLDEST_VERSION} to {VERSION}; upgrade the older one",

@@ -56,8 +56,9 @@ pub(super) enum Violation {
     MissingHello,
     #[error("the client reset the stream of its hello")]
     HelloReset,
-    #[error("no common protocol version")]
-    NoCommonVersion,
+    /// The node has refused the hello, for this reason.
+    #[error("{0}")]
+    Incompatible(String),
 }
 
 impl Violation {

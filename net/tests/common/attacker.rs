@@ -13,7 +13,7 @@ use bytes::BytesMut;
 use graven_net::protocol::snapshots::{
     BlockHead, BodyDigest, CHUNK_BYTES, PutAnswer, PutRequest, chunk_head, end_block, message_block,
 };
-use graven_net::protocol::{Failure, Hello, StreamKind};
+use graven_net::protocol::{FEATURE_LEVEL, Failure, Hello, StreamKind, VERSION};
 use graven_net::wire;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn_proto::DatagramEvent;
@@ -132,7 +132,8 @@ impl Attacker {
 
 /// A client's hello, with the byte for the kind of the stream.
 pub(crate) fn hello() -> Vec<u8> {
-    let hello = Hello { oldest: 1, newest: 1, feature_level: 1, software: "attacker".to_owned() };
+    let hello =
+        Hello { oldest: VERSION, newest: VERSION, feature_level: FEATURE_LEVEL, software: "attacker".to_owned() };
     [vec![StreamKind::Hello as u8], wire::encode::<1024>(&hello).expect("the hello exceeds its limit")].concat()
 }
 

@@ -8,7 +8,7 @@ use graven_net::client::{
     AppendOptions, Batch, Client, ClientConfig, Consistency, ErrorCode, Item, NodeRole, NodeStatus, NodeValue, Outcome,
     Start, SubscribeOptions, Subscription,
 };
-use graven_net::protocol::{ALPN, CLOSE_PROTOCOL, Hello, StreamKind};
+use graven_net::protocol::{ALPN, CLOSE_PROTOCOL, FEATURE_LEVEL, Hello, StreamKind};
 use graven_net::tls::{Authority, Role, TlsFiles, TlsIdentity, server_name};
 use graven_net::wire;
 
@@ -686,7 +686,7 @@ async fn malformed_streams_end_only_their_own_connection() {
     let crypto = TlsIdentity::load(tls).unwrap().current().quic_client(ALPN).unwrap();
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = cluster.server("n1").local_address();
-    let hello = Hello { oldest: 1, newest: 9, feature_level: 1, software: String::new() };
+    let hello = Hello { oldest: 1, newest: 9, feature_level: FEATURE_LEVEL, software: String::new() };
     let hello = wire::encode::<1024>(&hello).unwrap();
     let impossible_length = [&[StreamKind::Append as u8][..], &[0xFF; 8]].concat();
     let zeros = [&[StreamKind::Append as u8][..], &64u32.to_le_bytes(), &[0; 68]].concat();

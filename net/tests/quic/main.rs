@@ -32,6 +32,8 @@ mod hostile;
 #[cfg(feature = "fuzzing")]
 mod hostile_peer;
 #[cfg(feature = "peer")]
+mod levels;
+#[cfg(feature = "peer")]
 mod local;
 #[cfg(feature = "peer")]
 mod long_path;

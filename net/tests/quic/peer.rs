@@ -250,6 +250,32 @@ async fn wrong_incarnation_is_refused_and_named_on_both_sides() {
 }
 
 #[tokio::test]
+async fn a_peer_below_the_lowest_feature_level_is_refused_in_both_directions() {
+    let house = House::new();
+    let strict = PeerConfig { feature_level: 16, min_feature_level: 15, ..config(1) };
+    let mut first = Node::start(strict, house.node(1)).await;
+    let mut outdated = Node::start(PeerConfig { feature_level: 14, ..config(2) }, house.node(2)).await;
+    let supported = Node::start(PeerConfig { feature_level: 15, ..config(3) }, house.node(3)).await;
+    let sentence = "node 2 supports only feature level 14, and node 1 needs at least 15; upgrade node 2 to the version \
+                    of node 1";
+    let expected = Refusal::Malformed(sentence.to_owned());
+
+    // Node 2 has a dead address for node 1, so node 1's own dial is the first to connect.
+    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    outdated.plane.set_roster(roster([entry(1, silent.local_addr().unwrap())]));
+    first.plane.set_roster(roster([outdated.entry()]));
+    assert_eq!(wait_refused(&mut first, RefusedBy::Us).await, (Some(NodeId(2)), expected.clone()));
+    assert!(matches!(first.plane.send(NodeId(2), &message(1)), Err(SendError::Disconnected { .. })));
+
+    outdated.plane.set_roster(roster([first.entry()]));
+    assert_eq!(wait_refused(&mut outdated, RefusedBy::Them).await, (Some(NodeId(1)), expected));
+
+    supported.plane.set_roster(roster([first.entry()]));
+    first.plane.set_roster(roster([supported.entry()]));
+    first.wait_up(3).await;
+}
+
+#[tokio::test]
 async fn a_node_at_the_address_of_another_is_refused() {
     let house = House::new();
     let mut first = Node::start(config(1), house.node(1)).await;

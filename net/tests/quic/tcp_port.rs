@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_net::protocol::append::{ANSWER_BYTES, encode_prefix};
-use graven_net::protocol::{ErrorCode, Hello, HelloReply, Request, Response};
+use graven_net::protocol::levels::MIN_LEVEL;
+use graven_net::protocol::{ErrorCode, Hello, HelloReply, Request, Response, VERSION};
 use graven_net::tls::{ALPN_APPEND, ALPN_TCP, Authority, Issued, Role, Validity, server_name};
 use graven_net::wire;
 use rustls::pki_types::pem::PemObject as _;
@@ -56,10 +57,9 @@ impl Raw {
         Ok(Raw(handshake.await?))
     }
 
-    /// Connects, and sends a hello for the protocol's version `version`.
-    async fn greet(cluster: &Cluster, issued: &Issued, version: u16) -> io::Result<(Raw, HelloReply)> {
+    /// Connects, and sends `hello`.
+    async fn greet(cluster: &Cluster, issued: &Issued, hello: Hello) -> io::Result<(Raw, HelloReply)> {
         let mut raw = Raw::connect(cluster, issued, ALPN_TCP).await?;
-        let hello = Hello { oldest: version, newest: version, feature_level: 1, software: String::new() };
         let hello = wire::encode::<64>(&hello).unwrap();
         raw.0.write_all(&[&(hello.len() as u32).to_le_bytes()[..], &hello].concat()).await?;
         let reply = raw.read_prefixed().await?;
@@ -67,7 +67,7 @@ impl Raw {
     }
 
     async fn welcomed(cluster: &Cluster, issued: &Issued) -> Raw {
-        let (raw, reply) = Raw::greet(cluster, issued, 1).await.unwrap();
+        let (raw, reply) = Raw::greet(cluster, issued, hello()).await.unwrap();
         assert!(matches!(reply, HelloReply::Welcome(_)), "{reply:?}");
         raw
     }
@@ -105,6 +105,10 @@ impl Raw {
     }
 }
 
+fn hello() -> Hello {
+    Hello { oldest: VERSION, newest: VERSION, feature_level: MIN_LEVEL, software: String::new() }
+}
+
 /// The first append of a new session, as on an append stream.
 fn append(cluster: &Cluster, session: u64, record: &str) -> Vec<u8> {
     cluster.world.lock().unwrap().sessions.entry(session).or_default();
@@ -126,14 +130,26 @@ async fn only_valid_client_certificates_of_this_cluster_are_welcome() {
         ("a node's", cluster.authority.issue_node("n1", 1, ["127.0.0.1"]).unwrap()),
     ];
     for (case, issued) in cases {
-        assert!(Raw::greet(&cluster, &issued, 1).await.is_err(), "{case}");
+        assert!(Raw::greet(&cluster, &issued, hello()).await.is_err(), "{case}");
     }
 
     let valid = cluster.authority.issue_client("c", Role::Admin).unwrap();
-    let (raw, reply) = Raw::greet(&cluster, &valid, u16::MAX).await.unwrap();
-    assert!(matches!(reply, HelloReply::Refused(failure) if failure.code == ErrorCode::Config));
-    raw.until_closed().await;
     Raw::welcomed(&cluster, &valid).await.receive(LEADER).await;
+}
+
+#[tokio::test]
+async fn an_incompatible_client_is_told_what_to_upgrade() {
+    let cluster = Cluster::start(1).await;
+    let issued = cluster.authority.issue_client("c", Role::Admin).unwrap();
+    for (hello, advice) in [
+        (Hello { feature_level: MIN_LEVEL - 1, ..hello() }, "this client supports only feature level 14"),
+        (Hello { oldest: u16::MAX, newest: u16::MAX, ..hello() }, "upgrade the older one"),
+    ] {
+        let (raw, reply) = Raw::greet(&cluster, &issued, hello).await.unwrap();
+        let HelloReply::Refused(failure) = reply else { panic!("{reply:?}") };
+        assert!(failure.code == ErrorCode::Config && failure.message.contains(advice), "{failure}");
+        raw.until_closed().await;
+    }
 }
 
 #[tokio::test]

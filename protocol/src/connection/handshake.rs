@@ -3,7 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Failure;
+use crate::levels::MIN_LEVEL;
+use crate::{ErrorCode, Failure};
 
 /// ALPN name of the client protocol in the TLS handshake.
 pub const ALPN: &[u8] = b"graven-client/1";
@@ -58,6 +59,41 @@ pub struct Welcome {
     /// The node's limit for the payload of one record. Appends with a larger record are refused.
     pub max_record_bytes: u32,
 }
+
+impl Hello {
+    /// Checks that the client's feature level is high enough for a node.
+    ///
+    /// # Errors
+    /// `config`, with the advice to upgrade the client.
+    pub fn check_level(&self) -> Result<(), Failure> {
+        check_level("this client", self.feature_level)
+    }
+}
+
+impl Welcome {
+    /// Checks that the node's feature level is high enough for a client.
+    ///
+    /// # Errors
+    /// `config`, with the advice to upgrade the node.
+    pub fn check_level(&self) -> Result<(), Failure> {
+        let node = self.name.as_str();
+        check_level(&format!("node {node}"), self.feature_level).map_err(|failure| failure.with("node", node))
+    }
+}
+
+fn check_level(program: &str, feature_level: u32) -> Result<(), Failure> {
+    if feature_level >= MIN_LEVEL {
+        return Ok(());
+    }
+    let message = format!(
+        "{program} supports only feature level {feature_level}, and at least {MIN_LEVEL} is needed; upgrade it to \
+         graven {MIN_RELEASE} or later"
+    );
+    Err(Failure::refused(ErrorCode::Config, message))
+}
+
+/// The first release that supports [`MIN_LEVEL`].
+const MIN_RELEASE: &str = "0.1.6";
 
 /// The cluster's leader, as one node knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use graven_net::tls::{ALPN_APPEND, ALPN_CLIENT, ALPN_PEER};
+use graven_protocol::FEATURE_LEVEL;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -122,7 +123,7 @@ async fn is_welcome_as_peer(site: &Site, pair: &Pair) -> bool {
     let caller = Attacker::new(host(1), crypto(ALPN_PEER, Some((&pair.chain, &pair.key))));
     let Ok(connection) = caller.dial(site.address(1, 0).parse().expect("an address")).await else { return false };
     let cluster = u128::from_str_radix(&site.cluster(), 16).expect("an id");
-    let hello = (cluster, 2_u64, 1_u64, 5_u128, 77_u64, 0_u32, 1_u32, site.address(1, 8));
+    let hello = (cluster, 2_u64, 1_u64, 5_u128, 77_u64, 0_u32, FEATURE_LEVEL, site.address(1, 8));
     let hello = graven_net::wire::encode::<2048>(&hello).expect("encodes");
     let len = u32::try_from(hello.len()).expect("short").to_le_bytes();
     let reply = exchange(&connection, &[b"GRVPEER\0\x01\0\x01\0", &len[..], &hello].concat()).await;

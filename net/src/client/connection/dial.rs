@@ -126,6 +126,7 @@ pub(crate) async fn dial(
     while let Some(attempt) = attempts.join_next().await {
         match attempt.unwrap_or_else(|cause| Err(DialError::Unreachable(cause.into()))) {
             Ok(Greeted { connection, welcome, not_after }) if welcome.name == name => {
+                welcome.check_level()?;
                 let view = watch::Sender::new(LeaderView::default());
                 return Ok(Link {
                     name: name.to_owned(),

@@ -116,8 +116,8 @@ impl ConnectionPool {
     }
 
     /// Returns a failure if retrying is useless. That is the case if the client was closed, if its
-    /// runtime has ended, or if all nodes failed to connect and one failure was a certificate
-    /// error.
+    /// runtime has ended, if all nodes failed to connect and one failure was a certificate error,
+    /// or if all nodes are incompatible with this client.
     pub(crate) fn fatal_failure(&self) -> Option<Failure> {
         if *self.closed.borrow() {
             return Some(client_closed());
@@ -131,6 +131,9 @@ impl ConnectionPool {
             return None;
         }
         let mut failures = nodes.values().filter_map(|node| node.failure.as_ref());
+        if failures.clone().all(|failure| failure.code == ErrorCode::Config) {
+            return failures.next().cloned();
+        }
         failures.find(|failure| failure.code == ErrorCode::Unauthenticated).cloned()
     }
 

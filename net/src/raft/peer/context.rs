@@ -38,6 +38,9 @@ pub struct PeerConfig {
     /// The highest feature level that this build supports. Feature levels are version numbers that
     /// gate new messages and log entries during upgrades.
     pub feature_level: u32,
+    /// The lowest feature level that a peer must support. Connections with other peers are refused,
+    /// in both directions.
+    pub min_feature_level: u32,
     /// The `host:port` that this node announces to its peers. A peer uses this address if its own
     /// member list does not include this node yet. If empty, the bound address is announced.
     pub advertised: String,
@@ -66,6 +69,7 @@ impl PeerConfig {
             node,
             incarnation,
             feature_level: 1,
+            min_feature_level: 0,
             advertised: String::new(),
             reset_key: None,
             mtu: Mtu::Auto,

@@ -81,6 +81,7 @@ pub(crate) struct LocalNode {
     pub(crate) incarnation: u128,
     pub(crate) boot: u64,
     pub(crate) feature_level: u32,
+    pub(crate) min_feature_level: u32,
     pub(crate) advertised: String,
 }
 
@@ -111,6 +112,8 @@ impl LocalNode {
     pub(crate) fn admit(&self, hello: &Hello, verified: &Verified, roster: &Roster) -> Result<Admitted, Refusal> {
         let Hello { cluster, from, to, incarnation, .. } = *hello;
         let sender = Claims { cluster, from, to, incarnation }.check(self.cluster, self.node, verified, roster)?;
+        self.check_level(from, hello.feature_level)?;
+
         let unknown_member = match sender {
             Sender::Member => None,
             Sender::Unknown { name } => Some(RosterEntry { name, address: hello.advertised.clone(), incarnation }),
@@ -123,6 +126,21 @@ impl LocalNode {
             feature_level: self.feature_level,
         };
         Ok(Admitted { welcome, unknown_member })
+    }
+
+    /// Refuses a `peer` whose highest feature level is too low for this node.
+    pub(crate) fn check_level(&self, peer: NodeId, feature_level: u32) -> Result<(), Refusal> {
+        if feature_level >= self.min_feature_level {
+            return Ok(());
+        }
+        // The reason is sent as text, because the peer could not decode a variant of its own.
+        Err(Refusal::Malformed(format!(
+            "node {peer} supports only feature level {feature_level}, and node {own} needs at least {needed}; \
+             upgrade node {peer} to the version of node {own}",
+            peer = peer.0,
+            own = self.node.0,
+            needed = self.min_feature_level,
+        )))
     }
 }
 
@@ -316,7 +334,15 @@ mod tests {
 
     fn local(node: u64) -> LocalNode {
         let advertised = format!("h:{node}");
-        LocalNode { cluster: CLUSTER, node: NodeId(node), incarnation: 11, boot: 1, feature_level: 1, advertised }
+        LocalNode {
+            cluster: CLUSTER,
+            node: NodeId(node),
+            incarnation: 11,
+            boot: 1,
+            feature_level: 1,
+            min_feature_level: 0,
+            advertised,
+        }
     }
 
     fn roster() -> Roster {

@@ -155,6 +155,7 @@ impl PeerPlane {
             incarnation: config.incarnation,
             boot: rand::random(),
             feature_level: config.feature_level,
+            min_feature_level: config.min_feature_level,
             advertised: match endpoint.local_addr() {
                 Ok(bound) if config.advertised.is_empty() => bound.to_string(),
                 _ => config.advertised.clone(),

@@ -502,6 +502,7 @@ async fn send_hello(
                 return Err(refuse(Refusal::WrongNode { expected: peer.node.0, seen: welcome.node.0 }));
             }
             check_incarnation(peer.node, entry.incarnation, welcome.incarnation).map_err(&refuse)?;
+            context.local.check_level(peer.node, welcome.feature_level).map_err(&refuse)?;
             Ok(welcome)
         }
     }

@@ -83,7 +83,8 @@ pub enum Refusal {
         known_max: u16,
     },
     /// A reason that is only known as text: the first message on the connection does not decode,
-    /// the other side speaks another protocol, or it has closed the connection with this reason.
+    /// the other side speaks another protocol, a feature level is too low, or the other side has
+    /// closed the connection with this reason.
     #[error("{0}")]
     Malformed(String),
     /// A process with the same node id is already connected. One of the two processes runs on a

@@ -116,6 +116,7 @@ fn peer_config(local: &LocalNode) -> PeerConfig {
     );
     config.reset_key = local.reset_key;
     config.feature_level = local.config.feature_level;
+    config.min_feature_level = graven_protocol::levels::MIN_LEVEL;
     config.advertised.clone_from(&local.config.advertise.peer);
     config
 }
