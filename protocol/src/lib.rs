@@ -30,7 +30,7 @@ pub use cluster::values::{NodeValue, NodeValues, VALUES_MAX};
 pub use cluster::{tables, zones};
 pub use connection::handshake::{
     ALPN, CLOSE_BUSY, CLOSE_DONE, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, Hello, HelloReply, LeaderView,
-    OLDEST_VERSION, VERSION, Welcome,
+    VERSION, Welcome,
 };
 #[doc(hidden)]
 pub use connection::incarnation;

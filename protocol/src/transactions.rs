@@ -14,13 +14,6 @@ use crate::record_meta::{put_bytes, take_bytes};
 use crate::scheduled::{Due, Placement};
 use crate::work::CursorName;
 
-/// The lowest protocol version that a client needs to back up log entries that hold transactions.
-pub const TRANSACTIONS_VERSION: u16 = 3;
-/// The lowest protocol version that a client needs to back up the log entries of Kafka
-/// transactions.
-pub const STAGED_VERSION: u16 = 4;
-/// The first bytes of a log entry that changes the state of Kafka's transactional ids.
-pub const TRANSACTIONAL_IDS_PREFIX: [u8; 4] = 11u32.to_le_bytes();
 /// Maximum size of an encoded transaction.
 pub const TRANSACTION_BYTES_MAX: usize = OPERATION_BYTES_MAX;
 /// Maximum number of streams, keys and cursors that one transaction may refer to. As many cursors

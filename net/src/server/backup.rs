@@ -9,7 +9,6 @@ use graven_protocol::feed::ItemHead;
 use graven_protocol::{ErrorCode, MAX_MESSAGE_BYTES};
 use tokio::sync::mpsc;
 
-use super::large_meta::ClientVersion;
 use super::subscribe::{fail as fail_item, frame_items};
 use super::{BackupRequest, Caller, Failure, Outcome, Service};
 use crate::framing::chunk_writer::{ChunkWriteError, write_all};
@@ -31,7 +30,6 @@ pub struct OpenedBackup {
 pub(super) async fn serve<S: Service>(
     service: &S,
     caller: Caller,
-    version: ClientVersion,
     request: BackupRequest,
     send: &mut quinn::SendStream,
 ) -> Result<(), ChunkWriteError> {
@@ -46,20 +44,16 @@ pub(super) async fn serve<S: Service>(
     write(send, checkpoint).await?;
 
     while let Some(batch) = frames.recv().await {
-        let mut batch = match batch {
+        let batch = match batch {
             Ok(batch) => batch,
             Err(failure) => return Ok(fail_item(failure, send).await?),
         };
-        let unreadable = version.cut_entries(&mut batch);
         sent = batch.last().map_or(sent, |frame| frame.header().index);
 
         let chunks = frame_items(&batch);
         drop(batch);
         for chunk in chunks {
             write(send, chunk).await?;
-        }
-        if let Some(failure) = unreadable {
-            return Ok(fail_item(failure, send).await?);
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use graven_protocol::{
     Action, CLOSE_BUSY, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, Hello, HelloReply, MAX_MESSAGE_BYTES,
-    MAX_REQUEST_BYTES, OLDEST_VERSION, StreamKind, VERSION, Welcome, role_needed,
+    MAX_REQUEST_BYTES, StreamKind, VERSION, Welcome, role_needed,
 };
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -14,7 +14,6 @@ use super::append::AppendContext;
 use super::context::ServerContext;
 use super::flow_control::{RECEIVE_WINDOW_MIN, ReceiveWindow, SendWindow, WindowBudget};
 use super::in_process::Relay;
-use super::large_meta::ClientVersion;
 use super::message::read_message;
 use super::origin::Origin;
 use super::streams::{self, StreamContext};
@@ -53,16 +52,16 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     }
 
     let mut draining = context.draining.clone();
-    let Some(version) = greet(&context, &caller, &context.welcome.name, &connection, &mut draining).await else {
+    if !greet(&context, &caller, &context.welcome.name, &connection, &mut draining).await {
         return;
-    };
+    }
     tracing::debug!(client = %caller.name, role = %caller.role, address = %connection.remote_address(), "client connected");
 
     let origin =
         Origin::of_certificate(trusted.as_ref().map(|trusted| trusted.certificate()), connection.remote_address());
     tokio::select! {
         () = push_leader(context.service.leader(), &connection) => {}
-        violation = accept_streams(&context, &caller, origin, version, &connection, None) => {
+        violation = accept_streams(&context, &caller, origin, &connection, None) => {
             // If the connection is already lost, a truncated stream is not the client's fault.
             if let Some(violation) = violation.filter(|_| connection.close_reason().is_none()) {
                 let sentence = violation.to_string();
@@ -129,26 +128,26 @@ pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<Caller,
 }
 
 /// Exchanges the hello messages within the handshake timeout. If that fails or the node shuts down,
-/// closes the connection and returns `None`. `node` is the name with which the client is welcomed.
+/// closes the connection and returns `false`. `node` is the name with which the client is welcomed.
 pub(super) async fn greet<S: Service>(
     context: &ServerContext<S>,
     caller: &Caller,
     node: &str,
     connection: &quinn::Connection,
     draining: &mut watch::Receiver<bool>,
-) -> Option<ClientVersion> {
+) -> bool {
     let greeted = tokio::select! {
         greeted = tokio::time::timeout(context.handshake_timeout, exchange_hellos(context, node, connection)) => greeted,
         // At shutdown, do not wait for the client's hello message, which may never come. A client
         // dials several nodes, and does not send a hello to all of them.
         _ = draining.wait_for(|draining| *draining) => {
             connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
-            return None;
+            return false;
         }
     };
 
     match greeted {
-        Ok(Ok(version)) => Some(version),
+        Ok(Ok(())) => true,
         Ok(Err(cause)) => {
             // Clients often close a connection before sending their hello message, so this is
             // logged only at debug level: a client dials several nodes and keeps the first that
@@ -159,11 +158,11 @@ pub(super) async fn greet<S: Service>(
                 context.log(|more| tracing::info!(client = %caller.name, "connection closed: {cause}{more}"));
             }
             connection.close(CLOSE_PROTOCOL.into(), cause.to_string().as_bytes());
-            None
+            false
         }
         Err(_) => {
             connection.close(CLOSE_PROTOCOL.into(), b"no hello in time");
-            None
+            false
         }
     }
 }
@@ -173,7 +172,7 @@ async fn exchange_hellos<S: Service>(
     context: &ServerContext<S>,
     node: &str,
     connection: &quinn::Connection,
-) -> Result<ClientVersion, Violation> {
+) -> Result<(), Violation> {
     let (mut send, mut recv) = connection.accept_bi().await?;
     if streams::read_kind(&mut recv).await != Some(StreamKind::Hello as u8) {
         return Err(Violation::MissingHello);
@@ -190,29 +189,27 @@ async fn exchange_hellos<S: Service>(
         }
     };
 
-    let version = welcome.version;
-    let welcome = HelloReply::Welcome(welcome);
-    let welcome = wire::encode::<MAX_MESSAGE_BYTES>(&welcome)?;
+    let welcome = wire::encode::<MAX_MESSAGE_BYTES>(&HelloReply::Welcome(welcome))?;
     // Does not wait for the client's ACK, which would delay the first leader announcement by a
     // round trip. Errors mean that the client has stopped the stream or closed the connection.
     if send.write_chunk(welcome.into()).await.is_ok() {
         let _ = send.finish();
     }
-    Ok(ClientVersion(version))
+    Ok(())
 }
 
 /// Builds the reply to the client's `hello`, with `node` as the node's name. Fails if the client's
 /// feature level is too low, or if there is no common protocol version.
 pub(super) fn welcome_for<S>(context: &ServerContext<S>, node: &str, hello: &Hello) -> Result<Welcome, Failure> {
     hello.check_level()?;
-    if hello.oldest > VERSION || hello.newest < OLDEST_VERSION {
+    if hello.oldest > VERSION || hello.newest < VERSION {
         let message = format!(
-            "client speaks versions {} to {} of the client protocol, node {} speaks {OLDEST_VERSION} to {VERSION}; upgrade the older one",
+            "client speaks versions {} to {} of the client protocol, node {} speaks version {VERSION}; upgrade the older one",
             hello.oldest, hello.newest, context.welcome.name
         );
         return Err(Failure::refused(ErrorCode::Config, message));
     }
-    Ok(Welcome { version: hello.newest.min(VERSION), name: node.to_owned(), ..context.welcome.clone() })
+    Ok(Welcome { name: node.to_owned(), ..context.welcome.clone() })
 }
 
 /// Tells the client who the leader is, once at the start and again after every leader change.
@@ -238,7 +235,6 @@ pub(super) async fn accept_streams<S: Service>(
     context: &Arc<ServerContext<S>>,
     caller: &Caller,
     origin: Origin,
-    version: ClientVersion,
     connection: &quinn::Connection,
     relay: Option<Relay>,
 ) -> Option<Violation> {
@@ -251,7 +247,7 @@ pub(super) async fn accept_streams<S: Service>(
     let appends = AppendContext::new(context, caller, window);
     let sending = SendWindow::new(connection.clone(), budget, context.transfer_bytes);
     let reading = Semaphore::new(REQUESTS_READ_AT_ONCE);
-    let shared = Arc::new(StreamContext { appends, reading, sending, version, relay });
+    let shared = Arc::new(StreamContext { appends, reading, sending, relay });
 
     let mut draining = context.draining.clone();
     // Dropping the `JoinSet` cancels its tasks. QUIC's stream limit bounds the number of tasks.

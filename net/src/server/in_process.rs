@@ -79,13 +79,15 @@ async fn serve<S: Service>(
     }
 
     let mut draining = context.draining.clone();
-    let Some(version) = greet(&context, &caller, &member, &connection, &mut draining).await else { return };
+    if !greet(&context, &caller, &member, &connection, &mut draining).await {
+        return;
+    }
 
     let trusted = context.tls.trust_peer(&connection);
     let origin = Origin::of_certificate(trusted.as_ref().map(|own| own.certificate()), connection.remote_address());
     tokio::select! {
         () = push_leader(context.service.leader(), &connection) => {}
-        _ = accept_streams(&context, &caller, origin, version, &connection, relay) => {}
+        _ = accept_streams(&context, &caller, origin, &connection, relay) => {}
     }
     connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
 }

@@ -59,7 +59,6 @@ mod flow_control;
 mod forward;
 mod in_process;
 mod keys;
-mod large_meta;
 mod listener;
 mod local;
 mod message;

@@ -13,7 +13,6 @@ use super::client_limits::Reservation;
 use super::context::{ServerContext, check_role};
 use super::flow_control::{LongPathWindow, SendWindow};
 use super::in_process::Relay;
-use super::large_meta::ClientVersion;
 use super::message::{Message, read_message};
 use super::violation::Violation;
 use super::{
@@ -29,7 +28,6 @@ pub(super) struct StreamContext {
     /// Limits how many of the connection's requests are being received at the same time.
     pub(super) reading: Semaphore,
     pub(super) sending: SendWindow,
-    pub(super) version: ClientVersion,
     /// Set if the client runs in this process and has dialled another member on this connection.
     /// Its requests are then relayed to that member.
     pub(super) relay: Option<Relay>,
@@ -192,7 +190,7 @@ pub(super) fn reserve<S>(
 async fn serve_subscription<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
-    StreamContext { sending, version, .. }: &StreamContext,
+    StreamContext { sending, .. }: &StreamContext,
     request: SubscribeRequest,
     mut send: quinn::SendStream,
 ) {
@@ -205,7 +203,7 @@ async fn serve_subscription<S: Service>(
         let reserved = reserve(context, &caller, Action::Subscribe).map(|counted| (counted, sending.add_transfer()));
         let mut long_path = LongPathWindow::new(sending);
         let served = match &reserved {
-            Ok(_) => subscribe::serve(&context.service, caller, *version, request, &mut send, &mut long_path).await,
+            Ok(_) => subscribe::serve(&context.service, caller, request, &mut send, &mut long_path).await,
             Err(failure) => subscribe::fail(failure.clone(), &mut send).await,
         };
         if served.is_ok() {
@@ -249,7 +247,7 @@ async fn until_stopped<T>(stopped: impl Future<Output = T>, serve: impl Future<O
 async fn serve_backup<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
-    StreamContext { sending, version, .. }: &StreamContext,
+    StreamContext { sending, .. }: &StreamContext,
     request: BackupRequest,
     mut send: quinn::SendStream,
 ) {
@@ -259,7 +257,7 @@ async fn serve_backup<S: Service>(
         let reserved = reserved.map(|counted| (counted, sending.add_transfer(), sending.add_long_path()));
         let name = caller.name.clone();
         let served = match &reserved {
-            Ok(_) => backup::serve(&context.service, caller, *version, request, &mut send).await,
+            Ok(_) => backup::serve(&context.service, caller, request, &mut send).await,
             Err(failure) => backup::refuse(failure.clone(), &mut send).await,
         };
 

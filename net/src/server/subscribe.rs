@@ -9,7 +9,6 @@ use graven_protocol::feed::{ITEM_BYTES, ItemHead};
 use graven_protocol::{MAX_MESSAGE_BYTES, Outcome};
 
 use super::flow_control::LongPathWindow;
-use super::large_meta::ClientVersion;
 use super::{Caller, Failure, Feed, FeedItem, Opened, Service, SubscribeRequest};
 use crate::framing::chunk_writer::ChunkBuffer;
 use crate::wire;
@@ -21,12 +20,11 @@ use crate::wire;
 pub(super) async fn serve<S: Service>(
     service: &S,
     caller: Caller,
-    version: ClientVersion,
     request: SubscribeRequest,
     send: &mut quinn::SendStream,
     long_path: &mut LongPathWindow<'_>,
 ) -> Result<(), quinn::WriteError> {
-    let Opened { mut from, mut feed } = match service.subscribe(caller, request).await {
+    let Opened { from, mut feed } = match service.subscribe(caller, request).await {
         Ok(opened) => opened,
         Err(failure) => return fail(failure, send).await,
     };
@@ -38,20 +36,16 @@ pub(super) async fn serve<S: Service>(
         let head = match feed.next(BATCH_BYTES).await {
             FeedItem::Frames(mut frames) => {
                 // Strips the command section (the part other than records) from the log entries of
-                // transactions. Subscribers do not need that section, and older clients would
-                // report it as damage.
+                // transactions. Subscribers do not need that section.
                 for frame in frames.iter_mut().filter(|frame| frame.header().has_commands()) {
                     *frame = frame.without_commands();
                 }
 
-                let unreadable = version.cut_records(&mut frames, from);
                 let mut chunks = frame_items(&frames);
                 drop(frames);
                 long_path.add_sent(chunks.iter().map(Bytes::len).sum());
                 write_frames(service, send, &mut chunks).await?;
-
-                let Some(failure) = unreadable else { continue };
-                return fail(failure, send).await;
+                continue;
             }
             FeedItem::Trimmed { from, to } if feed.is_gap(from) => ItemHead::Gap { from, to },
             FeedItem::Trimmed { from, to } => match feed.trimmed_stream() {
@@ -67,10 +61,6 @@ pub(super) async fn serve<S: Service>(
             FeedItem::Done => ItemHead::Done,
             FeedItem::End(failure) => return fail(failure, send).await,
         };
-
-        if let ItemHead::Trimmed { to, .. } | ItemHead::Gap { to, .. } = head {
-            from = to;
-        }
 
         let is_at_end = matches!(head, ItemHead::CaughtUp { .. } | ItemHead::Progress { .. });
         if is_at_end {

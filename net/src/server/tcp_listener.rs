@@ -1,8 +1,8 @@
 //! Accepts clients' TCP connections, and completes their handshakes.
 //!
-//! A connection carries [frames](super::tcp_connection). The connection of an older client carries
-//! only one append stream instead. A client's limits, such as its memory for appends, cover TCP and
-//! QUIC together. Only the number of connections is limited for each transport separately.
+//! A connection carries [frames](super::tcp_connection). A client's limits, such as its memory for
+//! appends, cover TCP and QUIC together. Only the number of connections is limited for each
+//! transport separately.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::append::{self, AppendContext};
+use super::append::AppendContext;
 use super::client_limits::Reservation;
 use super::connection::{AuthenticationError, caller_of};
 use super::context::ServerContext;
@@ -29,7 +29,7 @@ use crate::endpoint::socket::BoundSocket;
 use crate::framing::append_io;
 use crate::framing::tcp_frames::HANDSHAKE_QUEUED;
 use crate::task::boxed;
-use crate::tls::{ALPN_APPEND, ALPN_TCP, Credentials, Trusted, UnixTime, Verified, lapsed};
+use crate::tls::{ALPN_TCP, Credentials, Trusted, UnixTime, Verified, lapsed};
 use crate::transport;
 
 /// Binds the same port for UDP and TCP. With port 0, tries several ports to find a port that is
@@ -82,7 +82,7 @@ pub(super) async fn accept<S: Service>(
     admission: Arc<Admission>,
 ) {
     let acceptor = |credentials: &Credentials| {
-        let config = credentials.tcp_server(&[ALPN_TCP, ALPN_APPEND]);
+        let config = credentials.tcp_server(&[ALPN_TCP]);
         config.map(|config| Acceptor { tls: config.into(), not_after: credentials.not_after() })
     };
     let mut current = acceptor(&renewals.borrow()).ok();
@@ -206,12 +206,7 @@ async fn serve<S: Service>(
     };
 
     let counted = admit(&context, &caller);
-    let is_welcome = if has_frames(&stream) {
-        tcp_connection::greet(&context, &mut stream, counted.as_ref().err().cloned()).await
-    } else {
-        counted.is_ok()
-    };
-    if !is_welcome {
+    if !tcp_connection::greet(&context, &mut stream, counted.as_ref().err().cloned()).await {
         return;
     }
     tracing::debug!(client = %caller.name, role = %caller.role, %address, "client connected over TCP");
@@ -248,24 +243,13 @@ fn admit<S>(context: &ServerContext<S>, caller: &Caller) -> Result<Reservation, 
     Ok(counted)
 }
 
-fn has_frames(stream: &TlsStream<TcpStream>) -> bool {
-    stream.get_ref().1.alpn_protocol() == Some(ALPN_TCP)
-}
-
 async fn serve_client<S: Service>(parties: Arc<ConnectionContext<S>>, stream: TlsStream<TcpStream>) {
     let ConnectionContext { context, caller, .. } = &*parties;
     let budget = WindowBudget { limits: context.client_limits.clone(), name: caller.name.clone() };
     let appends = AppendContext::new(context, caller, ReceiveWindow::of_another_connection(budget));
 
-    let has_frames = has_frames(&stream);
     let (send, recv) = append_io::split(stream);
-    let ended = if has_frames {
-        tcp_connection::serve(&parties, &appends, send, recv).await
-    } else {
-        append::serve_checked(context, caller, &appends, send, recv).await
-    };
-
-    if let Err(violation) = ended {
+    if let Err(violation) = tcp_connection::serve(&parties, &appends, send, recv).await {
         if violation.is_deliberate() {
             context.client_limits.add_violation(&caller.name);
         }

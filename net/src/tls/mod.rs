@@ -74,9 +74,6 @@ pub const ALPN_PEER: &[u8] = b"graven-peer/1";
 pub const ALPN_CLIENT: &[u8] = graven_protocol::ALPN;
 /// The protocol name (ALPN) between clients and nodes over TCP.
 pub const ALPN_TCP: &[u8] = b"graven-tcp/1";
-/// The protocol name (ALPN) of a TCP connection that carries only an append stream. Clients of
-/// earlier versions dial it.
-pub const ALPN_APPEND: &[u8] = b"graven-append/1";
 /// The protocol name (ALPN) with which a node fetches log entries and checkpoints from another
 /// node's port for clients.
 pub const ALPN_BULK: &[u8] = b"graven-bulk/1";

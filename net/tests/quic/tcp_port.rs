@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
-use graven_net::protocol::append::{ANSWER_BYTES, encode_prefix};
+use graven_net::protocol::append::encode_prefix;
 use graven_net::protocol::levels::MIN_LEVEL;
 use graven_net::protocol::{ErrorCode, Hello, HelloReply, Request, Response, VERSION};
-use graven_net::tls::{ALPN_APPEND, ALPN_TCP, Authority, Issued, Role, Validity, server_name};
+use graven_net::tls::{ALPN_TCP, Authority, Issued, Role, Validity, server_name};
 use graven_net::wire;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -30,7 +30,7 @@ const FORBIDDEN: u8 = 13;
 struct Raw(TlsStream<TcpStream>);
 
 impl Raw {
-    async fn connect(cluster: &Cluster, issued: &Issued, alpn: &[u8]) -> io::Result<Raw> {
+    async fn connect(cluster: &Cluster, issued: &Issued) -> io::Result<Raw> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(cluster.path("ca.crt")).unwrap()).unwrap();
         let chain = vec![CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap()];
@@ -38,7 +38,7 @@ impl Raw {
         let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
         let mut config = config.with_client_auth_cert(chain, key).unwrap();
-        config.alpn_protocols = vec![alpn.to_vec()];
+        config.alpn_protocols = vec![ALPN_TCP.to_vec()];
 
         let socket = TcpStream::connect(cluster.server("n1").local_address()).await?;
         let mut client_hello = Vec::new();
@@ -51,7 +51,7 @@ impl Raw {
         socket.write_all(&client_hello).await?;
         let mut first = [0];
         socket.peek(&mut first).await?;
-        if alpn == ALPN_TCP && first == [20] {
+        if first == [20] {
             socket.read_exact(&mut [0; 6]).await?;
         }
         Ok(Raw(handshake.await?))
@@ -59,7 +59,7 @@ impl Raw {
 
     /// Connects, and sends `hello`.
     async fn greet(cluster: &Cluster, issued: &Issued, hello: Hello) -> io::Result<(Raw, HelloReply)> {
-        let mut raw = Raw::connect(cluster, issued, ALPN_TCP).await?;
+        let mut raw = Raw::connect(cluster, issued).await?;
         let hello = wire::encode::<64>(&hello).unwrap();
         raw.0.write_all(&[&(hello.len() as u32).to_le_bytes()[..], &hello].concat()).await?;
         let reply = raw.read_prefixed().await?;
@@ -195,17 +195,4 @@ async fn a_malformed_frame_closes_the_connection() {
         raw.send(kind, 1, body).await;
         raw.until_closed().await;
     }
-}
-
-#[tokio::test]
-async fn a_client_of_an_earlier_version_appends_without_frames() {
-    let cluster = Cluster::start(1).await;
-    let issued = cluster.authority.issue_client("c", Role::Append).unwrap();
-    let mut raw = Raw::connect(&cluster, &issued, ALPN_APPEND).await.unwrap();
-    raw.0.write_all(&append(&cluster, 1, "record")).await.unwrap();
-
-    let mut answer = [0xFF; ANSWER_BYTES];
-    raw.0.read_exact(&mut answer).await.unwrap();
-    assert_eq!(answer[0], ACK);
-    assert_eq!(cluster.stored(), ["record"]);
 }

@@ -8,11 +8,8 @@ use crate::{ErrorCode, Failure};
 
 /// ALPN name of the client protocol in the TLS handshake.
 pub const ALPN: &[u8] = b"graven-client/1";
-/// The newest supported protocol version. Version 2 adds metadata above 64 KiB, version 3 backups
-/// of transaction entries, and version 4 backups of Kafka transaction entries.
+/// The version of the client protocol.
 pub const VERSION: u16 = 4;
-/// The oldest supported protocol version.
-pub const OLDEST_VERSION: u16 = 1;
 
 /// Close code: a regular close, without an error.
 pub const CLOSE_DONE: u32 = 0;

@@ -5,10 +5,6 @@ use graven_frame::MAX_META_BYTES;
 pub use crate::levels::LARGE_META_LEVEL;
 use crate::{ErrorCode, Failure};
 
-/// The lowest client protocol version that can read records with more metadata than
-/// [`MAX_META_BYTES`].
-pub const LARGE_META_VERSION: u16 = 2;
-
 /// The size of a record that is checked against the limit `max_record_bytes`. This is the payload's
 /// size, plus the metadata's size if that exceeds [`MAX_META_BYTES`]. The `StreamHead` prefix is
 /// not counted as metadata.

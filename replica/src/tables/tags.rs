@@ -11,8 +11,7 @@ pub(crate) const STREAM_CURSORS: u32 = 5;
 pub(crate) const GROUPS: u32 = 6;
 pub(crate) const AUDIT: u32 = 7;
 pub(crate) const ARCHIVE: u32 = 8;
-/// 11. Clients that read the log know this tag too.
-pub(crate) const TRANSACTIONAL_IDS: u32 = u32::from_le_bytes(graven_protocol::transactions::TRANSACTIONAL_IDS_PREFIX);
+pub(crate) const TRANSACTIONAL_IDS: u32 = 11;
 pub(crate) const OUTAGES: u32 = 12;
 /// The stamp that begins a transaction, among the commands of its entry.
 pub(crate) const TRANSACTION_STAMP: u32 = 256;

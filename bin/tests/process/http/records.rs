@@ -2,20 +2,15 @@
 
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::Stdio;
 
 use graven::{ErrorCode, Item, NewRecord, Start};
-use graven_protocol::backup::BackupRequest;
-use graven_protocol::feed::{ITEM_BYTES, ItemHead, SubscribeRequest};
 use graven_protocol::topics::{ChangeTopic, partition_name};
-use graven_protocol::{ALPN, Failure, StreamKind, wire};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::{Reply, curl, has_curl};
-use crate::attacker::{Attacker, crypto, exchange, host};
 use crate::common::{Dev, PATIENCE, connect, finish, wait_for, wait_for_exit};
 
 fn lines(text: &str) -> Vec<Value> {
@@ -63,7 +58,6 @@ fn keys_and_headers_are_the_same_on_all_ports_and_in_dead_letters() {
         json!({"text": "rust", "key": "alice", "headers": [["trace", large], ["flag", null]]}),
     ];
     assert!(dev.fields("a", &OWN) == expected);
-    old_client_gets_too_large(&dev, &runtime, 4);
 
     let printed = dev.run(&["read", "--stream", "a", "--format", "json"]).expect(0).stdout;
     dev.run_with(&["append", "--stream", "b", "--format", "json"], &printed).expect(0);
@@ -88,36 +82,6 @@ fn keys_and_headers_are_the_same_on_all_ports_and_in_dead_letters() {
     assert!(letter.headers().eq([("trace".into(), Some(large.into())), ("flag".into(), None)]));
     let again = dev.run(&["work", "a", "--cursor", "c", "--failed", "--format", "json", "--", "cat"]).expect(0);
     assert!(lines(&again.text()).iter().map(|line| &line["headers"]).eq(expected.iter().map(|line| &line["headers"])));
-}
-
-/// Subscribes and takes a backup with protocol version 1. The record at `offset` has large headers.
-fn old_client_gets_too_large(dev: &Dev, runtime: &Runtime, offset: u64) {
-    let [certificate, key] =
-        ["client.crt", "client.key"].map(|it| std::fs::read_to_string(dev.dir.join(it)).expect("PEM"));
-    let subscribe =
-        SubscribeRequest { start: Start::Offset(0), until: Some(offset + 1), skip_trimmed: false, resume: false };
-    let requests = [
-        (StreamKind::Subscribe, wire::encode::<1024>(&subscribe)),
-        (StreamKind::Backup, wire::encode::<1024>(&BackupRequest::Begin)),
-    ];
-    runtime.block_on(async {
-        let old = Attacker::new(host(1), crypto(ALPN, Some((&certificate, &key))));
-        let connection = old.client(SocketAddr::new(host(1), dev.base_port + 1)).await.expect("connected");
-        for (kind, request) in requests {
-            let answer = exchange(&connection, &[vec![kind as u8], request.expect("small")].concat()).await;
-            // A backup's items follow its head, whose length is below 256.
-            let mut rest = &answer[if kind == StreamKind::Backup { 4 + usize::from(answer[0]) } else { 0 }..];
-            let failure: Failure = loop {
-                let (head, after) = rest.split_first_chunk::<ITEM_BYTES>().expect("a failure before the end");
-                rest = match ItemHead::decode(*head).expect("an item") {
-                    ItemHead::Failed { .. } => break wire::decode::<4096, _>(after).expect("a failure"),
-                    ItemHead::Frame { len } => &after[len..],
-                    _ => after,
-                };
-            };
-            assert_eq!((failure.code, failure.number("offset")), (ErrorCode::TooLarge, Some(offset)));
-        }
-    });
 }
 
 /// Keys, with the partitions that Kafka's Java client picks of 7.

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::ops::Range;
 use std::sync::Arc;
 
-use graven_net::tls::{ALPN_APPEND, ALPN_CLIENT, ALPN_PEER};
-use graven_protocol::FEATURE_LEVEL;
+use graven_net::tls::{ALPN_CLIENT, ALPN_PEER};
+use graven_protocol::{FEATURE_LEVEL, Hello, VERSION, wire};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -75,13 +75,12 @@ fn pairs(site: &Site, stranger: &Company, holder: &str) -> (Pair, Vec<(&'static 
 }
 
 /// Whether n1 answers `request` on a TCP port.
-fn answers_over_tcp(site: &Site, port: u16, alpn: Option<&[u8]>, pair: &Pair, request: &[u8]) -> bool {
+fn answers_over_tcp(site: &Site, port: u16, pair: &Pair, request: &[u8]) -> bool {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(site.company.root()).expect("a root")).expect("a root");
     let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let config = config.with_safe_default_protocol_versions().expect("TLS 1.3").with_root_certificates(roots);
-    let mut config = config.with_client_cert_resolver(Arc::new(pair.certified()));
-    config.alpn_protocols.extend(alpn.map(<[u8]>::to_vec));
+    let config = config.with_client_cert_resolver(Arc::new(pair.certified()));
 
     let socket = TcpStream::connect(site.address(1, port)).expect("the port is open");
     socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
@@ -99,13 +98,9 @@ async fn connect_over_quic(site: &Site, pair: &Pair) -> Option<quinn::Connection
 fn open_to_client(site: &Site, pair: &Pair, runtime: &tokio::runtime::Runtime) -> Vec<&'static str> {
     let quic = runtime.block_on(connect_over_quic(site, pair)).is_some();
 
-    let mut builder = graven_frame::GroupBuilder::new();
-    builder.push(b"", b"record").expect("small");
-    // The answer is that this session is unknown.
-    let group =
-        builder.finish(graven_frame::GroupHeaderSpec { session: Some(1), sequence: Some(1), ..Default::default() });
-    let prefix = graven_protocol::append::encode_prefix(group.body().len(), group.crc());
-    let tcp = answers_over_tcp(site, 1, Some(ALPN_APPEND), pair, &[&prefix[..], &group.body().concat()].concat());
+    // Without ALPN, the node does not announce before its handshake that it has queued it.
+    let hello = Hello { oldest: VERSION, newest: VERSION, feature_level: FEATURE_LEVEL, software: String::new() };
+    let tcp = answers_over_tcp(site, 1, pair, &wire::encode_prefixed::<64>(&hello).expect("encodes"));
 
     let file = site.company.path("pair.pem");
     write(&file, &format!("{}{}", pair.chain, pair.key));
@@ -113,7 +108,7 @@ fn open_to_client(site: &Site, pair: &Pair, runtime: &tokio::runtime::Runtime) -
     let http = curl(&site.company.root(), &["-f", "--cert", text(&file), &url]).status.success();
 
     // `Metadata` of version 1, for no topic.
-    let kafka = answers_over_tcp(site, 3, None, pair, &[0, 0, 0, 14, 0, 3, 0, 1, 0, 0, 0, 0, 0xFF, 0xFF, 0, 0, 0, 0]);
+    let kafka = answers_over_tcp(site, 3, pair, &[0, 0, 0, 14, 0, 3, 0, 1, 0, 0, 0, 0, 0xFF, 0xFF, 0, 0, 0, 0]);
     let ports = [("QUIC", quic), ("TCP", tcp), ("HTTP", http), ("Kafka", kafka)];
     ports.into_iter().filter_map(|(port, is_open)| is_open.then_some(port)).collect()
 }
@@ -124,7 +119,7 @@ async fn is_welcome_as_peer(site: &Site, pair: &Pair) -> bool {
     let Ok(connection) = caller.dial(site.address(1, 0).parse().expect("an address")).await else { return false };
     let cluster = u128::from_str_radix(&site.cluster(), 16).expect("an id");
     let hello = (cluster, 2_u64, 1_u64, 5_u128, 77_u64, 0_u32, FEATURE_LEVEL, site.address(1, 8));
-    let hello = graven_net::wire::encode::<2048>(&hello).expect("encodes");
+    let hello = wire::encode::<2048>(&hello).expect("encodes");
     let len = u32::try_from(hello.len()).expect("short").to_le_bytes();
     let reply = exchange(&connection, &[b"GRVPEER\0\x01\0\x01\0", &len[..], &hello].concat()).await;
     connection.close(0_u32.into(), b"");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use graven_protocol::{
     ALPN, CLOSE_BUSY, CLOSE_UNAUTHENTICATED, ErrorCode, FEATURE_LEVEL, Failure, Hello, HelloReply, LeaderView,
-    MAX_MESSAGE_BYTES, OLDEST_VERSION, StreamKind, VERSION, Welcome,
+    MAX_MESSAGE_BYTES, StreamKind, VERSION, Welcome,
 };
 use quinn::ConnectionError;
 use tokio::sync::watch;
@@ -228,7 +228,7 @@ fn transport_config(mtu: Mtu, window_bytes: u64, remote: IpAddr) -> Arc<quinn::T
 
 pub(crate) fn hello() -> Hello {
     Hello {
-        oldest: OLDEST_VERSION,
+        oldest: VERSION,
         newest: VERSION,
         feature_level: FEATURE_LEVEL,
         software: env!("CARGO_PKG_VERSION").to_owned(),
