@@ -7,7 +7,6 @@
 //!
 //! | code | detail | [`Numbering`] | reason |
 //! |---|---|---|---|
-//! | `conflict` | `limit` is 100,000 | `Producer` | `SequenceOrFull` |
 //! | `conflict` | `limit` is at least the sent number | `Producer` | `Duplicate` |
 //! | `conflict` | `limit` is lower | `Producer` | `Gap` |
 //! | `conflict` | `limit` | `Kafka` | `Gap` |
@@ -36,10 +35,6 @@ pub enum Reason {
         /// The sequence number that the producer must use next.
         expected: u64,
     },
-    /// The refusal is ambiguous. The producer's sequence number may be a duplicate, or may leave a
-    /// gap. Or a leader of release 0.1.4 or earlier may have no room for another stream.
-    /// [`Reason::from_stored`] tells which.
-    SequenceOrFull,
     /// A Kafka producer's batch is a duplicate. The original was stored so long ago that the leader
     /// has forgotten its offset.
     StoredBatch,
@@ -100,7 +95,6 @@ impl Failure {
 
     fn conflict_reason(&self, numbering: Numbering) -> Reason {
         match (numbering, self.number("limit")) {
-            (Numbering::Producer { .. }, Some(OLD_STREAMS_LIMIT)) => Reason::SequenceOrFull,
             (Numbering::Producer { sequence }, Some(last_sequence)) if last_sequence >= sequence => {
                 Reason::Duplicate { last_sequence }
             }
@@ -114,34 +108,12 @@ impl Failure {
     }
 }
 
-impl Reason {
-    /// Determines what an ambiguous [`Reason::SequenceOrFull`] meant. `sent` identifies the refused
-    /// append. `stored` is the same producer's last stored append, from a linearizable read after
-    /// the refusal.
-    #[must_use]
-    pub fn from_stored(sent: &Producer, stored: Option<&Producer>) -> Reason {
-        match stored.filter(|stored| stored.epoch == sent.epoch).map(|stored| stored.sequence) {
-            Some(last_sequence) if last_sequence >= sent.sequence => Reason::Duplicate { last_sequence },
-            Some(last_sequence) if last_sequence + 1 < sent.sequence => Reason::Gap { expected: last_sequence + 1 },
-            _ => Reason::TableFull,
-        }
-    }
-}
-
-/// The value of the failure detail `limit` when a leader of release 0.1.4 or earlier has no room
-/// for another stream.
-const OLD_STREAMS_LIMIT: u64 = 100_000;
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn conflict(detail: &str, number: u64) -> Failure {
         Failure::refused(ErrorCode::Conflict, "").with(detail, number)
-    }
-
-    fn producer(epoch: u64, sequence: u64) -> Producer {
-        Producer { id: "checkout".to_owned(), epoch, sequence }
     }
 
     #[test]
@@ -164,22 +136,5 @@ mod tests {
         assert_eq!(failure.reason(Numbering::Kafka), Reason::StoredBatch);
         assert_eq!(failure.reason(Numbering::None), Reason::Other);
         assert_eq!(Failure { outcome: Outcome::Unknown, ..failure }.reason(Numbering::Kafka), Reason::Other);
-    }
-
-    #[test]
-    fn a_full_table_at_an_old_leader_is_a_duplicate_only_if_the_append_is_stored() {
-        for sequence in [0, 100_000, 100_001] {
-            assert_eq!(conflict("limit", 100_000).reason(Numbering::Producer { sequence }), Reason::SequenceOrFull);
-        }
-
-        for (sent, stored, reason) in [
-            (producer(1, 0), None, Reason::TableFull),
-            (producer(1, 5), Some(producer(1, 4)), Reason::TableFull),
-            (producer(2, 0), Some(producer(1, 100_000)), Reason::TableFull),
-            (producer(1, 5), Some(producer(1, 100_000)), Reason::Duplicate { last_sequence: 100_000 }),
-            (producer(1, 100_001), Some(producer(1, 99_999)), Reason::Gap { expected: 100_000 }),
-        ] {
-            assert_eq!(Reason::from_stored(&sent, stored.as_ref()), reason, "{sent:?} after {stored:?}");
-        }
     }
 }

@@ -127,7 +127,7 @@ impl Error {
             Reason::Fenced { .. } => Code::InvalidProducerEpoch,
             Reason::Gap { .. } => Code::OutOfOrderSequenceNumber,
             Reason::StoredBatch | Reason::Duplicate { .. } => Code::DuplicateSequenceNumber,
-            Reason::SequenceOrFull | Reason::TableFull | Reason::KeysFull | Reason::Closed => Code::PolicyViolation,
+            Reason::TableFull | Reason::KeysFull | Reason::Closed => Code::PolicyViolation,
             Reason::Other => match failure.code {
                 ErrorCode::Conflict => Code::PolicyViolation,
                 ErrorCode::SessionExpired => Code::UnknownProducerId,

@@ -142,7 +142,6 @@ mod tests {
     use bytes::BytesMut;
     use graven_net::server::LeaderView;
     use graven_protocol::append::{Answer, decode_answer, encode_answer};
-    use graven_protocol::streams::Producer;
     use graven_replica::StreamOffset;
 
     use super::*;
@@ -228,19 +227,6 @@ mod tests {
             let typed = WriteError::from(rejection.at_line(2));
             assert_eq!(typed.reason, reason);
             assert_eq!(WriteError::infer(typed.failure.clone(), Numbering::None), typed);
-        }
-    }
-
-    #[test]
-    fn only_a_follower_must_read_the_stream_to_resolve_the_sequence_number_100_000() {
-        let producer = |sequence| Producer { id: "checkout".to_owned(), epoch: 1, sequence };
-        for (why, sent, stored) in [
-            (StreamRefusal::Repeated { sequence: 100_000 }, producer(5), producer(100_000)),
-            (StreamRefusal::Gap { expected: 100_000 }, producer(100_001), producer(99_999)),
-        ] {
-            let rejection = Rejection::Stream(why);
-            assert_eq!(forwarded(rejection.clone(), Numbering::of(Some(&sent))).reason, Reason::SequenceOrFull);
-            assert_eq!(Reason::from_stored(&sent, Some(&stored)), WriteError::from(rejection).reason);
         }
     }
 }

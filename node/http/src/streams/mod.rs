@@ -492,7 +492,7 @@ impl StreamRequest<'_> {
                     changed(&answer)?;
                     self.appended(self.end_of(&self.after_write().await?), producer.as_ref(), true, false)
                 }
-                Err(error) => self.answer_refusal(info.id, error, producer.as_ref()).await,
+                Err(error) => self.answer_refusal(error, producer.as_ref()).await,
             };
         }
 
@@ -530,7 +530,7 @@ impl StreamRequest<'_> {
                 Ok(response)
             }
             Ok(ack) => self.appended(after(&ack), head.producer.as_ref(), closes, true),
-            Err(error) => self.answer_refusal(info.id, error, head.producer.as_ref()).await,
+            Err(error) => self.answer_refusal(error, head.producer.as_ref()).await,
         }
     }
 
@@ -636,20 +636,14 @@ impl StreamRequest<'_> {
         Ok(response)
     }
 
-    /// Answers a failed write to the stream `id`. A producer's duplicate is a success, and other
-    /// refusals get the headers that let a producer resynchronise.
+    /// Answers a failed write. A producer's duplicate is a success, and other refusals get the
+    /// headers that let a producer resynchronise.
     async fn answer_refusal(
         &self,
-        id: u64,
         error: WriteError,
         producer: Option<&Producer>,
     ) -> Result<Response<Body>, HttpError> {
-        let WriteError { mut failure, mut reason, transaction } = error;
-        if let (Reason::SequenceOrFull, Some(sent)) = (reason, producer) {
-            reason = Reason::from_stored(sent, self.by.last_append_of(&self.name, id, &sent.id).await?.as_ref());
-            failure.details.remove("limit");
-        }
-
+        let WriteError { failure, reason, transaction } = error;
         match (reason, producer) {
             (Reason::Duplicate { last_sequence }, Some(sent)) => {
                 let info = self.after_write().await?;
@@ -666,10 +660,9 @@ impl StreamRequest<'_> {
             }
             (Reason::Closed, _) => Err(self.refused_as_closed(failure).await),
             (Reason::Duplicate { .. } | Reason::Gap { .. } | Reason::Fenced { .. }, None)
-            | (
-                Reason::SequenceOrFull | Reason::StoredBatch | Reason::TableFull | Reason::KeysFull | Reason::Other,
-                _,
-            ) => Err(not_stored(WriteError { failure, reason, transaction })),
+            | (Reason::StoredBatch | Reason::TableFull | Reason::KeysFull | Reason::Other, _) => {
+                Err(not_stored(WriteError { failure, reason, transaction }))
+            }
         }
     }
 

@@ -14,7 +14,7 @@ use graven_net::server::{
 use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
 use graven_protocol::positions::ReadSource;
 use graven_protocol::reason::Numbering;
-use graven_protocol::streams::{Producer, StreamInfo};
+use graven_protocol::streams::StreamInfo;
 use graven_protocol::transactions::{Committed, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{Action, operation, role_needed};
@@ -173,28 +173,6 @@ impl Admitted {
     /// Looks up a stream in this node's state, which may be outdated.
     pub async fn cached_stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
         streams::seen(&self.node.context.log, &self.caller, name).await
-    }
-
-    /// The last stored append of `producer` to the stream with this `name` and `id`, by a
-    /// linearizable read.
-    pub fn last_append_of<'a>(
-        &'a self,
-        name: &'a str,
-        id: u64,
-        producer: &'a str,
-    ) -> BoxFuture<'a, Result<Option<Producer>, Failure>> {
-        Box::pin(async move {
-            if self.stream(name).await?.is_none_or(|info| info.id != id) {
-                return Ok(None);
-            }
-
-            let producer = producer.to_owned();
-            let last = move |replica: &Replica| {
-                let (epoch, sequence) = replica.streams().get(id)?.producer(&producer)?;
-                Some(Producer { id: producer, epoch, sequence })
-            };
-            inspect(&self.node.context.log, last).await
-        })
     }
 
     /// Returns a page of keys, or of their changes. A read of changes is a long poll, so it does

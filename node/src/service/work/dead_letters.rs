@@ -293,7 +293,6 @@ async fn append_once(
             Reason::Duplicate { last_sequence: 0 } => return Ok(()),
             Reason::Duplicate { .. }
             | Reason::Gap { .. }
-            | Reason::SequenceOrFull
             | Reason::StoredBatch
             | Reason::TableFull
             | Reason::KeysFull
