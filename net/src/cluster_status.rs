@@ -147,7 +147,7 @@ pub fn report_of<'a>(cluster: &'a dyn Nodes, name: &'a str) -> BoxFuture<'a, Res
         {
             report.status.recovering = range;
         }
-        // Nodes of earlier versions refuse `NodeValues`. Their `status.more` then stays empty.
+        // A node under repair refuses `NodeValues`. Its `status.more` then stays empty.
         if let Ok(Response::NodeValues(values)) = cluster.ask(name, Request::NodeValues).await {
             report.status.more = values.status.into_iter().map(|(name, value)| (name, Some(value))).collect();
         }

@@ -8,9 +8,7 @@ use bytes::Bytes;
 use futures_core::Stream;
 use futures_core::future::BoxFuture;
 pub use graven_protocol::keys::Change;
-use graven_protocol::keys::{
-    ApplyChanges, KEYS_LEVEL, KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, VALUE_BYTES_MAX,
-};
+use graven_protocol::keys::{ApplyChanges, KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, VALUE_BYTES_MAX};
 use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -238,26 +236,14 @@ fn unknown(cause: &str) -> Failure {
     Failure::unknown(ErrorCode::Unavailable, message)
 }
 
-/// Writes an encoded key request and its value, and finishes the stream. Call `check_level` first:
-/// a node too old for keys would close the connection.
+/// Writes an encoded key request and its value, and finishes the stream.
 async fn write_request(mut stream: quinn::SendStream, head: &[u8], value: &Bytes) -> Result<(), ExchangeError> {
     let mut chunks = [Bytes::copy_from_slice(head), value.clone()];
     stream.write_all_chunks(&mut chunks).await?;
     Ok(stream.finish()?)
 }
 
-fn check_level(link: &Link) -> Result<(), Failure> {
-    if link.feature_level >= KEYS_LEVEL {
-        return Ok(());
-    }
-    Err(lost(format!("node {} does not support keys; upgrade it first", link.name)))
-}
-
 async fn change(link: Arc<Link>, head: Vec<u8>, value: Bytes) -> Result<Reply<u64>, ExchangeError> {
-    if let Err(failure) = check_level(&link) {
-        return Ok(Reply::Failed(failure));
-    }
-
     let (send, mut recv) = match link.open(StreamKind::Keys).await {
         Ok(stream) => stream,
         Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
@@ -273,7 +259,6 @@ async fn change(link: Arc<Link>, head: Vec<u8>, value: Bytes) -> Result<Reply<u6
 }
 
 async fn begin_read(link: &Link, range: KeyRange) -> Result<quinn::RecvStream, Failure> {
-    check_level(link)?;
     let head = KeyRequest::Read(range).encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
 
     let sent = async {

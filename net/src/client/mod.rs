@@ -407,9 +407,9 @@ impl Client {
     /// After lowering the fence, writers that were fenced off can append again: stop them first.
     ///
     /// # Errors
-    /// `unavailable` or `timeout` when there is no leader, or the cluster's feature level is below
-    /// 4; `forbidden`. With the outcome *unknown* the fence may be set. The request is not retried,
-    /// because appends may have used a higher fence since.
+    /// `unavailable` or `timeout` when there is no leader; `forbidden`. With the outcome *unknown*
+    /// the fence may be set. The request is not retried, because appends may have used a higher
+    /// fence since.
     pub async fn set_fence(&self, fence: u64) -> Result<(), RequestError> {
         match self.inner.pool.ask_leader_once(&Request::SetFence { fence }).await? {
             Response::Fence { .. } => Ok(()),

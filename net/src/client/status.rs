@@ -77,12 +77,10 @@ impl Client {
         failure.number(BUSY).map(|_| DialRefusal::Busy(failure.message))
     }
 
-    /// The metrics of `node` and the status fields added in later versions, as pairs of name and
-    /// value.
+    /// The metrics of `node` and its further status fields, as pairs of name and value.
     ///
     /// # Errors
-    /// `usage` for an unknown node, and from a node of an earlier version; `unavailable` or
-    /// `timeout`.
+    /// `usage` for an unknown node; `unavailable` or `timeout`.
     pub async fn node_values(&self, node: &str) -> Result<NodeValues, RequestError> {
         match self.inner.ask(Some(node), &Request::NodeValues).await? {
             Response::NodeValues(values) => Ok(values),
@@ -104,8 +102,7 @@ impl Client {
     /// Latency histograms for the stages of an append on one node, since it started.
     ///
     /// # Errors
-    /// `usage` for an unknown node; `unavailable` or `timeout`; a node of an earlier version may
-    /// refuse.
+    /// `usage` for an unknown node; `unavailable` or `timeout`.
     pub async fn node_stages(&self, node: &str) -> Result<StageTimes, RequestError> {
         match self.inner.ask(Some(node), &Request::StageTimes).await? {
             Response::StageTimes(times) => Ok(times),

@@ -22,11 +22,9 @@ use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use super::append::batch::{Batch, IntoBatch};
 use super::append::cached_id::CachedId;
 use super::append::conditional::SendPermit;
-use super::append::session::Conditions;
 use super::append::{Answer, Append};
 use super::calls::note_answer;
 use super::calls::queue::{Place, Queue};
-use super::requests::call::if_supported;
 use super::{
     AppendError, AppendOptions, Appender, Client, Inner, RequestError, StreamCursor, Work, WorkOptions, since_boot,
     unexpected,
@@ -203,8 +201,7 @@ impl NamedStream {
     ///
     /// # Errors
     /// `usage` for an invalid name; `conflict` when the cluster has the maximum number of streams;
-    /// `unavailable` or `timeout` when there is no leader, or the cluster's feature level is below
-    /// 6; `forbidden`.
+    /// `unavailable` or `timeout` when there is no leader; `forbidden`.
     pub async fn create(&self, attributes: StreamAttributes) -> Result<bool, RequestError> {
         let (id, is_new) = self.open(attributes).await?;
         // A handle that already has a stream id keeps referring to that earlier stream.
@@ -226,7 +223,7 @@ impl NamedStream {
     /// ```
     ///
     /// # Errors
-    /// As [`NamedStream::create`], below feature level 7; `usage` for a limit of zero.
+    /// As [`NamedStream::create`]; `usage` for a limit of zero.
     pub async fn create_with(
         &self,
         attributes: StreamAttributes,
@@ -245,8 +242,8 @@ impl NamedStream {
     /// created with it.
     ///
     /// # Errors
-    /// As [`NamedStream::create`], but the required feature level is 8; `conflict` if a partition's
-    /// name is taken; `out_of_range` for more than 1,024 partitions.
+    /// As [`NamedStream::create`]; `conflict` if a partition's name is taken; `out_of_range` for
+    /// more than 1,024 partitions.
     pub async fn create_partitioned(
         &self,
         attributes: StreamAttributes,
@@ -263,7 +260,7 @@ impl NamedStream {
     /// to keep the last value of every key.
     ///
     /// # Errors
-    /// As [`NamedStream::create_partitioned`], but the required feature level is 11.
+    /// As [`NamedStream::create_partitioned`].
     pub async fn create_compacted(
         &self,
         attributes: StreamAttributes,
@@ -299,7 +296,7 @@ impl NamedStream {
     /// `conflict` if the stream is a fork, a fork's source, a work queue, or one partition of a
     /// topic. Also `conflict` while the stream follows the log's retention, which would delete the
     /// latest values too: first give it a retention with [`NamedStream::set`]. Otherwise as that
-    /// method, but the required feature level is 11.
+    /// method.
     pub async fn set_compacted(&self, is_on: bool) -> Result<(), RequestError> {
         if is_on && self.details().await?.is_some_and(|details| details.retention == StreamRetention::default()) {
             let message = format!(
@@ -345,8 +342,7 @@ impl NamedStream {
         Ok(self.inner.run(&TrimStream { id: self.existing().await?.id, before }).await?)
     }
 
-    /// Like [`NamedStream::info`], but also returns the stream's first offset and its retention. A
-    /// cluster of an earlier version reports the first offset 0 and the default retention.
+    /// Like [`NamedStream::info`], but also returns the stream's first offset and its retention.
     ///
     /// # Errors
     /// As [`NamedStream::info`].
@@ -354,10 +350,7 @@ impl NamedStream {
         if self.is_missing_partition().await? {
             return Ok(None);
         }
-        match if_supported(self.inner.run(&DescribeStream(self.shared.name.clone())).await)? {
-            Some(details) => Ok(details),
-            None => Ok(self.info().await?.map(|info| StreamDetails::new(info, 0, StreamRetention::default()))),
-        }
+        Ok(self.inner.run(&DescribeStream(self.shared.name.clone())).await?)
     }
 
     /// Returns a handle to this stream's cursor `name`. The cursor need not exist yet. Sends no
@@ -474,12 +467,7 @@ impl NamedStream {
             return Ok(id);
         }
 
-        let (id, is_new) = match self.inner.run(&CreateForAppend::new(self.name(), append)).await {
-            // The leader is too old to check the first append, so the stream is created
-            // unconditionally.
-            Err(failure) if failure.is_node_too_old() => self.open(StreamAttributes::default()).await?,
-            reply => reply??,
-        };
+        let (id, is_new) = self.inner.run(&CreateForAppend::new(self.name(), append)).await??;
         self.shared.created.store(if is_new { id } else { 0 }, Ordering::Relaxed);
         Ok(id)
     }
@@ -498,7 +486,7 @@ impl NamedStream {
     pub(super) async fn mark(&self, batch: &Batch, options: AppendOptions) -> Result<StreamMark, Failure> {
         let id = match self.shared.id.get() {
             Some(id) => id,
-            None => self.open_in_turn(Some(self.check_first(batch, options).await?)).await?,
+            None => self.open_in_turn(Some(self.check_first(batch, options)?)).await?,
         };
         Ok(StreamMark { id, name: self.name().into() })
     }
@@ -521,14 +509,13 @@ impl NamedStream {
     }
 
     pub(super) async fn open_for_batch(&self, batch: &Batch, options: AppendOptions) -> Result<u64, Failure> {
-        self.open_for(self.check_first(batch, options).await?).await
+        self.open_for(self.check_first(batch, options)?).await
     }
 
     /// Validates an append that may create the stream, and describes it for the leader.
-    async fn check_first(&self, batch: &Batch, options: AppendOptions) -> Result<FirstAppend, Failure> {
+    fn check_first(&self, batch: &Batch, options: AppendOptions) -> Result<FirstAppend, Failure> {
         let unopened = StreamMark { id: 0, name: self.name().into() };
         unopened.check(batch, options)?;
-        self.inner.pool.check_meta(batch, Conditions::of(options, Some(&unopened))).await?;
 
         let lock = if let Fence::Lock(token) = Fence::decode(options.fence) { Some(token) } else { None };
         let bytes = batch.len_bytes() as u32;

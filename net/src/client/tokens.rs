@@ -4,7 +4,6 @@ use data_encoding::HEXLOWER;
 use graven_protocol::tokens::{AddRestrictedToken, TokenScopes};
 use graven_protocol::{Request, Response, TokenInfo};
 
-use super::requests::call::if_supported;
 use super::{Client, RequestError, unexpected};
 use crate::tls::{Role, Scope, token_digest};
 use crate::wall_clock::now_ms;
@@ -16,8 +15,7 @@ impl Client {
     ///
     /// # Errors
     /// `conflict` when the name is taken, or the maximum number of tokens is reached; `unavailable`
-    /// or `timeout` when there is no leader, or the cluster's feature level is below 5;
-    /// `forbidden`.
+    /// or `timeout` when there is no leader; `forbidden`.
     pub async fn add_token(&self, name: &str, role: Role) -> Result<String, RequestError> {
         let (token, secret) = new_token(name, role);
         match self.inner.pool.ask_leader(&Request::AddToken(token, token_digest(&secret))).await? {
@@ -30,8 +28,7 @@ impl Client {
     /// Returns the token's secret.
     ///
     /// # Errors
-    /// The errors of [`Client::add_token`], except that the cluster needs feature level 7, or 9 if
-    /// a name in `scope` ends with `*`. Also `usage` if `scope` is invalid ([`Scope::check`]).
+    /// The errors of [`Client::add_token`]. Also `usage` if `scope` is invalid ([`Scope::check`]).
     pub async fn add_restricted_token(&self, name: &str, role: Role, scope: Scope) -> Result<String, RequestError> {
         let (token, secret) = new_token(name, role);
         self.run(&AddRestrictedToken { token, digest: token_digest(&secret), scope }).await?;
@@ -43,7 +40,7 @@ impl Client {
     /// # Errors
     /// As [`Client::tokens`].
     pub async fn token_scopes(&self) -> Result<Vec<(String, Scope)>, RequestError> {
-        Ok(if_supported(self.inner.run(&TokenScopes).await)?.unwrap_or_default())
+        Ok(self.inner.run(&TokenScopes).await?)
     }
 
     /// Revokes an access token. Returns when the revocation is committed. Within another second,

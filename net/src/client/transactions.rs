@@ -191,7 +191,7 @@ impl Client {
     /// # Errors
     /// With the detail `line`: `conflict` for a condition that does not hold, `fenced` for a lock;
     /// `not_found`; `closed`; `usage`; `too_large`; `forbidden`. `unavailable` or `timeout` when
-    /// there is no leader, or the cluster's feature level is below 10.
+    /// there is no leader.
     ///
     /// # Cancel safety
     /// Dropping the future withdraws an unsent request. A sent one may still take effect.

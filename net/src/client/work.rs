@@ -38,8 +38,7 @@ pub struct WorkOptions {
     /// worker holds.
     pub name: String,
     /// Whether a partition delivers a record only after all earlier records are finished. The first
-    /// worker that takes records fixes this setting for the cursor. Needs feature level 10. The
-    /// default is `false`.
+    /// worker that takes records fixes this setting for the cursor. The default is `false`.
     pub ordered: bool,
 }
 

@@ -214,7 +214,10 @@ pub trait Service: Send + Sync + 'static {
         _caller: Caller,
         _envelope: Bytes,
     ) -> impl Future<Output = Result<Result<Bytes, LeaderView>, Failure>> + Send {
-        std::future::ready(Err(Failure::refused(ErrorCode::Usage, "this node does not know the request")))
+        std::future::ready(Err(Failure::refused(
+            ErrorCode::Unavailable,
+            "this node cannot serve the request now; use another one",
+        )))
     }
 
     /// Returns the next page of a key get, list or watch. For a watch, waits up to a second for
@@ -303,11 +306,11 @@ pub struct KeyPage {
 }
 
 fn no_keys() -> Failure {
-    Failure::refused(ErrorCode::Usage, "this node does not support keys")
+    Failure::refused(ErrorCode::Unavailable, "this node cannot serve keys now; use another one")
 }
 
 fn no_snapshots() -> Failure {
-    Failure::refused(ErrorCode::Usage, "this node does not support named snapshots")
+    Failure::refused(ErrorCode::Unavailable, "this node cannot serve snapshots now; use another one")
 }
 
 /// Receives the bytes of a snapshot. Dropping the sink before [`SnapshotSink::finish`] discards the

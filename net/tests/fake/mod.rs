@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use graven_frame::{Body, Chain, Frame, Group, HeaderSpec, Kind};
 use graven_net::client::{Client, ClientConfig, ConnectError};
+use graven_net::protocol::first_append::CreateForAppend;
+use graven_net::protocol::operation::{self, Operation as _};
 use graven_net::protocol::snapshots::CHUNK_BYTES;
 use graven_net::server::{
     Ack, AppendReply, BackupHead, BackupRequest, Bounds, Busy, Caller, ErrorCode, Failure, Feed, FeedItem, GetRequest,
@@ -241,6 +243,14 @@ impl Service for Node {
             }
             Request::NodeStatus => Response::NodeStatus(Box::new(self.report(&world, leads))),
             other => Response::Failed(Failure::refused(ErrorCode::Usage, format!("unexpected {other:?}"))),
+        }
+    }
+
+    /// Every stream is new, and has the id 1. Other operations are unknown.
+    async fn operate(&self, _caller: Caller, envelope: Bytes) -> Result<Result<Bytes, LeaderView>, Failure> {
+        match operation::open(&envelope) {
+            Some((CreateForAppend::NAME, _)) => operation::encode_reply::<CreateForAppend>(&Ok((1, true))).map(Ok),
+            _ => Err(Failure::unknown_request()),
         }
     }
 

@@ -649,8 +649,8 @@ async fn status_includes_members_that_are_not_configured() {
     assert_eq!(status.leader.as_deref(), Some("n1"));
     let reachable: Vec<_> = status.nodes.iter().map(|node| (&*node.name, node.reachable)).collect();
     assert_eq!(reachable, [("n1", true), ("n2", true), ("n3", false)]);
-    // These nodes refuse requests for named values, as version 0.1.0 does. Their status is complete
-    // without them.
+    // These nodes refuse requests for named values, like a node under repair. Their status is
+    // complete without them.
     assert_eq!(client.node_values("n2").await.unwrap_err().code(), ErrorCode::Usage);
     for node in &status.nodes[..2] {
         let member = (NodeStatus::MEMBER.to_owned(), Some(NodeValue::Flag(true)));

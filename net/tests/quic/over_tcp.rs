@@ -69,7 +69,7 @@ enum Tcp {
     /// The node's first six bytes pass at once, and the others after a second, as if handshakes
     /// were queued.
     Queued,
-    /// Connections are closed at once, as by a node of an earlier version.
+    /// Connections are closed at once.
     Cut,
     /// Connections are accepted and stay open, and nothing passes.
     Silent,

@@ -172,8 +172,7 @@ fn graven(dev: &Dev, callers: usize, seconds: u64) -> Result<Figures> {
     let cpu = cpu_seconds(&pids)? - cpu_before;
     let steady = figures_of(&mut dev.warm_appends(callers, seconds))?;
 
-    // Earlier versions do not report this. Their slowest append is normally a first one.
-    let connecting_us = number(&told, "connecting_us").or_else(|_| number(&told, "max_us"))?;
+    let connecting_us = number(&told, "connecting_us")?;
     Ok(Figures {
         records_per_second: number(&told, "records_per_second")?,
         p99_ms: number(&told, "p99_us")? / 1e3,

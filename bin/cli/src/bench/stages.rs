@@ -93,7 +93,7 @@ impl Stages {
 /// Formats the stages as a table. `call_us` is the mean append latency that the clients measured.
 pub(super) fn text(rows: &[Value], call_us: f64) -> String {
     if rows.is_empty() {
-        return "no node reported its stages; nodes of an earlier version do not measure them\n".to_owned();
+        return "no node reported its stages\n".to_owned();
     }
     let whole = |value: &Value| value.as_f64().map_or_else(|| "-".to_owned(), |us| format!("{us:.0}"));
     let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();

@@ -38,7 +38,7 @@ impl Space {
     }
 }
 
-/// A node's disk space. The sizes are unknown if the node does not answer or runs an older version.
+/// A node's disk space. The sizes are unknown if the node does not answer.
 #[derive(Debug, Serialize)]
 pub(crate) struct NodeSpace {
     name: String,

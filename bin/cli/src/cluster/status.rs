@@ -330,8 +330,8 @@ fn certificate_expires(node: &NodeStatus, now: OffsetDateTime) -> Option<String>
     })
 }
 
-/// A certificate causes a warning this long before it expires. Applies only to older nodes, which
-/// do not report an approaching expiry themselves.
+/// A certificate causes a warning this long before it expires. Applies only to nodes under repair,
+/// which do not report an approaching expiry themselves.
 const EXPIRES_SOON: time::Duration = time::Duration::days(30);
 
 fn table(cluster: &ClusterStatus, fields: &[StatusField]) -> String {

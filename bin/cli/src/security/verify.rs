@@ -132,17 +132,12 @@ impl Verify {
             });
         }
 
-        // Requests the certificate chains only if an external CA may be involved. An older node
-        // supports neither external CAs nor this request, so its refusal counts as no chains.
+        // Requests the certificate chains only if an external CA may be involved.
         let mut chains = Vec::new();
         if self.ca.is_some() || evidence.iter().flat_map(|one| &one.authorities).any(|der| !is_own_authority(der)) {
-            let listed = match &self.node {
-                Some(node) => client.run_at(node, &ListChains).await,
-                None => client.run(&ListChains).await,
-            };
-            chains = match listed {
-                Err(error) if error.failure().is_node_too_old() => Vec::new(),
-                listed => listed?,
+            chains = match &self.node {
+                Some(node) => client.run_at(node, &ListChains).await?,
+                None => client.run(&ListChains).await?,
             };
         }
         Ok(Answers { evidence, chains })
@@ -245,8 +240,7 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<An
         }
     }
 
-    // A backup from an earlier version has no CA certificates, so the client's own `ca` file is
-    // always tried too.
+    // A backup may contain no CA certificates, so the client's own `ca` file is always tried too.
     let own =
         context::client_config(global).ok().and_then(|config| authorities_in(&config.ca).ok()).unwrap_or_default();
     let authorities: Vec<_> = state.audit().authorities().cloned().chain(own).collect();

@@ -243,7 +243,7 @@ fn a_position_of_a_dropped_stream_is_refused_by_its_successor() {
     events(&format!("&lastEventId={id}")).expect(410);
     fork("late", &at).expect(410);
     assert_eq!(subscribe(stream_id), Err(graven::ErrorCode::NotFound));
-    // Positions of earlier versions name no stream.
+    // A position need not name its stream.
     assert_eq!(curl(&[&format!("{url}?offset={:016}_{:016}", 2, 0)]).expect(200).body, "y");
     assert_eq!(events("&lastEventId=1").expect(200).body.matches("data: ").count(), 1);
     events("&lastEventId=7").expect(400);

@@ -2,12 +2,8 @@
 
 use std::path::Path;
 
-use graven::members::Members;
-use graven_frame::{Body, Frame, HeaderSpec};
 use graven_net::tls;
-use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 use graven_test_support::isolated;
-use graven_wal::{LogBase, Options, RealDisk, Wal};
 use serde_json::json;
 
 use super::company::{CURRENT, Company};
@@ -144,49 +140,6 @@ fn a_running_cluster_moves_to_an_outside_authority() {
     assert!(finish(&mut client_command(&new, &["read"]), b"").expect(5).stderr.contains("whole log"));
     bare.run(&["append"], b"moved\n").expect(0);
     bare.run(&["verify", "-"], (before + &after).as_bytes()).expect(0);
-}
-
-/// Rewrites the log that `init` has made in `data`, as a release with this feature level made it.
-fn lower_level(data: &Path, level: u32) {
-    let options = || Options { segment_bytes: 1 << 20, ..Options::default() };
-    let (wal, found) = Wal::open(RealDisk::open(data), options()).expect("whole");
-    let frames = wal.reader().frames(1, 1, 1 << 20).expect("readable");
-    let header = *frames[0].header();
-    let mut members = Members::decode(&frames[0].body().concat()).expect("the members");
-    members.feature_level = level;
-    wal.close().expect("no fault");
-
-    let spec = HeaderSpec {
-        kind: header.kind,
-        term: header.term,
-        index: header.index,
-        base_offset: header.base_offset,
-        count: header.count,
-        timestamp_ms: header.timestamp_ms,
-    };
-    let body = Body::from_chunks(vec![members.encode().expect("encoded").into()]);
-    let crc = body.crc();
-    let first = Frame::seal(spec, LogBase::default().chain, body, crc);
-    std::fs::remove_dir_all(data).and_then(|()| std::fs::create_dir(data)).expect("emptied");
-    Wal::create(RealDisk::open(data), found.identity, options(), &[first]).expect("made");
-}
-
-#[test]
-fn the_move_to_an_outside_authority_waits_for_its_feature_level() {
-    let Some(company) = Company::new() else { return };
-    let mut bare = Bare::made(1, &[SMALL_SEGMENTS]);
-    lower_level(&bare.path(1, "data"), OUTSIDE_AUTHORITY_LEVEL - 1);
-    bare.start_all();
-    let root = company.root();
-    let renew = ["authority", "--renew", "--authority", text(&root)];
-
-    let refused = certs(&bare, &renew).expect(4).stderr;
-    assert!(refused.contains("feature level 13") && refused.contains("finish-upgrade"), "{refused}");
-    assert!(!bare.dir.join("ca/second").exists() && !bare.path(1, "node.csr").exists());
-
-    wait_for("the upgrade", || (bare.run(&["member", "finish-upgrade"], b"").code() == 0).then_some(()));
-    wait_for("the move to begin", || (certs(&bare, &renew).code() == 0).then_some(()));
-    assert!(bare.path(1, "node.csr").exists());
 }
 
 #[test]

@@ -57,7 +57,6 @@ impl Sending {
             None => options.check()?,
         }
         let conditions = Conditions::of(options, stream);
-        self.inner.pool.check_meta(&batch, conditions).await?;
         if self.session.push(&mut batch, conditions).await? {
             self.inner.sessions.announce(&self.session);
         }

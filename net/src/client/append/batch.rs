@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_META_BYTES, RecordError, RecordRef};
+use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RecordError, RecordRef};
 use graven_protocol::record_meta::limited_bytes;
 use graven_protocol::{ErrorCode, Failure};
 
@@ -14,10 +14,6 @@ pub struct Batch {
     builder: GroupBuilder,
     /// The size of the largest record, as `max_record_bytes` counts it.
     largest: usize,
-    largest_meta: usize,
-    /// Metadata size of the first record. An append to a named stream adds a header to that
-    /// metadata.
-    first_meta: usize,
     /// Index and error of the first record that did not fit. Collecting records into a batch cannot
     /// fail, so the error is reported later, when the batch is appended.
     overflow: Option<(u32, RecordError)>,
@@ -36,15 +32,6 @@ impl Batch {
         self.len_bytes() + bytes <= MAX_GROUP_BYTES
     }
 
-    /// Whether any record's metadata exceeds 64 KiB, counting the stream header that is added to
-    /// the first record.
-    pub(crate) fn has_large_meta(&self, head_bytes: impl FnOnce() -> usize) -> bool {
-        // The stream header counts as metadata of the first record. It adds about a kilobyte at
-        // most, so its size is computed only if that record's metadata is already large.
-        self.largest_meta > MAX_META_BYTES
-            || self.first_meta > MAX_META_BYTES / 2 && self.first_meta + head_bytes() > MAX_META_BYTES
-    }
-
     /// Adds a copy of a record: a payload, which may be empty, or a [`NewRecord`].
     ///
     /// # Errors
@@ -55,8 +42,7 @@ impl Batch {
     }
 
     /// Adds a record with the metadata `meta`, for example metadata copied from a record that was
-    /// read. Metadata above 64 KiB needs feature level 9, and counts towards the record's size
-    /// limit.
+    /// read. Metadata above 64 KiB counts towards the record's size limit.
     ///
     /// # Errors
     /// As [`Batch::push`].
@@ -64,12 +50,7 @@ impl Batch {
         let meta = meta.as_ref();
         let payload = payload.as_ref();
         self.builder.push(meta, payload)?;
-
-        if self.builder.count() == 1 {
-            self.first_meta = meta.len();
-        }
         self.largest = self.largest.max(limited_bytes(meta.len(), payload.len()));
-        self.largest_meta = self.largest_meta.max(meta.len());
         Ok(())
     }
 

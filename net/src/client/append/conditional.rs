@@ -69,7 +69,6 @@ impl SendPermit {
     /// Sends `append`. The permit is held until the append is answered, even if its caller is gone
     /// by then. Only for the client's own tasks.
     pub(crate) async fn submit(self, inner: &Inner, append: Append) -> Result<Answer, Failure> {
-        inner.pool.check_meta(&append.batch, append.conditions()).await?;
         let place = inner.conditional.sessions.line_up_within(inner.pool.timeout).await;
         inner.pool.check_deadline()?;
 

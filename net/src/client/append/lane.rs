@@ -101,7 +101,6 @@ enum Step {
 }
 
 enum Need {
-    FeatureLevel,
     Session { window: usize },
     Stream(Arc<Session>),
 }
@@ -122,7 +121,6 @@ impl Lanes {
         if let Some(Lane { backlog, session: Some(session), .. }) = state.lanes.get(&id)
             && backlog.is_empty()
             && self.sessions.is_stream_open()
-            && self.pool.is_meta_allowed(&call.append.batch, call.append.conditions())
             && self.sessions.try_send(session, &mut call)
         {
             return Ok(None);
@@ -229,7 +227,6 @@ impl Lanes {
         }
 
         let need = match &lane.session {
-            _ if !self.pool.is_meta_allowed(&call.append.batch, call.append.conditions()) => Need::FeatureLevel,
             None => Need::Session { window: lane.window },
             Some(session) if !self.sessions.is_stream_open() => Need::Stream(session.clone()),
             Some(session) => return self.send_first(&mut lane.backlog, session),
@@ -253,7 +250,6 @@ impl Lanes {
 
     async fn obtain(&self, id: LaneId, need: Need) -> Result<(), Failure> {
         match need {
-            Need::FeatureLevel => self.pool.check_large_meta().await,
             Need::Session { window } => {
                 let priority = if matches!(id, LaneId::Quarantine(_)) { Priority::Last } else { Priority::First };
                 let session = self.sessions.borrow(priority, window).await?;

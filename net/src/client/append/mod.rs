@@ -12,25 +12,19 @@ pub(crate) mod sessions;
 pub(crate) mod stream;
 pub(crate) mod topic_writer;
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-
 use graven_frame::GroupHeader;
 use graven_protocol::append::Ack;
-use graven_protocol::record_meta::{LARGE_META_LEVEL, check_large_meta};
-use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
+use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use self::batch::{Batch, IntoBatch};
 use self::lane::Ticket;
 use self::merged::Merged;
-use self::session::Conditions;
 use super::calls::progress;
 use super::calls::runtime::vanished;
-use super::connection::pool::ConnectionPool;
 use super::streams::StreamMark;
-use super::{AppendError, Appender, Client, Inner, unexpected};
+use super::{AppendError, Appender, Client, Inner};
 
 /// Conditions under which the leader accepts an append. The default sets no conditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -66,10 +60,6 @@ impl Append {
     /// header, and `fence` identifies that stream.
     fn resent(batch: Batch, header: &GroupHeader) -> Append {
         Append { batch, options: AppendOptions { expect: header.expected_offset, fence: header.fence }, stream: None }
-    }
-
-    pub(crate) fn conditions(&self) -> Conditions<'_> {
-        Conditions::of(self.options, self.stream.as_ref())
     }
 }
 
@@ -188,31 +178,5 @@ impl Inner {
             ticket.on_answer();
         }
         received.unwrap_or_else(|_| Err(vanished(Outcome::Unknown)))
-    }
-}
-
-impl ConnectionPool {
-    /// Refuses record metadata above 64 KiB unless the cluster's feature level shows that all nodes
-    /// support it. An older node would close the connection instead of refusing, and leave the
-    /// append's outcome unknown.
-    pub(crate) async fn check_meta(self: &Arc<Self>, batch: &Batch, conditions: Conditions<'_>) -> Result<(), Failure> {
-        if self.is_meta_allowed(batch, conditions) { Ok(()) } else { self.check_large_meta().await }
-    }
-
-    /// Whether [`ConnectionPool::check_meta`] would pass without a request.
-    fn is_meta_allowed(&self, batch: &Batch, conditions: Conditions<'_>) -> bool {
-        !batch.has_large_meta(|| conditions.head_bytes())
-            || self.feature_level.load(Ordering::Relaxed) >= LARGE_META_LEVEL
-    }
-
-    /// Asks the leader whether the cluster supports metadata above 64 KiB.
-    async fn check_large_meta(self: &Arc<Self>) -> Result<(), Failure> {
-        let level = match self.ask_leader(&Request::NodeStatus).await {
-            Ok(Response::NodeStatus(report)) => report.status.feature_level.unwrap_or(0),
-            Ok(other) => return Err(unexpected(&other)),
-            Err(failure) => return Err(Failure { outcome: Outcome::Refused, ..failure }),
-        };
-        self.feature_level.store(level, Ordering::Relaxed);
-        check_large_meta(level)
     }
 }

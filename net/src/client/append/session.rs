@@ -153,11 +153,6 @@ impl<'a> Conditions<'a> {
         Conditions { expect: options.expect, fence: options.fence, stream }
     }
 
-    /// The size of the stream header that [`Conditions::mark`] adds.
-    pub(crate) fn head_bytes(&self) -> usize {
-        self.stream.map_or(0, |stream| stream.head(None).len())
-    }
-
     /// If the append goes to a named stream, sets the stream's id in `group` and prepends the
     /// stream header to the first record's metadata. Other appends are returned unchanged.
     fn mark(&self, group: Group) -> Group {

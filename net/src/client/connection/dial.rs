@@ -1,8 +1,8 @@
 //! Connects to one node, exchanges the protocol's hello messages, and classifies failures.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use graven_protocol::{
@@ -132,13 +132,11 @@ pub(crate) async fn dial(
                     name: name.to_owned(),
                     address: address.to_owned(),
                     max_record_bytes: welcome.max_record_bytes,
-                    feature_level: welcome.feature_level,
                     not_after,
                     is_replaced: watch::Sender::new(false),
                     connection,
                     view,
                     asking_members: AtomicBool::new(false),
-                    can_forward: OnceLock::new(),
                     seats: Seats::new(name, address),
                     is_forwarded: false,
                 });

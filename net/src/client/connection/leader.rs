@@ -104,8 +104,7 @@ impl ConnectionPool {
         followers.sort_by_key(|link| link.tcp().is_some());
 
         for follower in followers {
-            let Ok(follower) = self.link_to(&follower.name).await else { continue };
-            if follower.can_forward().await {
+            if let Ok(follower) = self.link_to(&follower.name).await {
                 return follower.forwarding_to(leader).map(Arc::new);
             }
         }

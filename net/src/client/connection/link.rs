@@ -5,8 +5,8 @@
 
 use std::fmt::Display;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use graven_protocol::first_append::CreateForAppend;
@@ -33,12 +33,9 @@ pub(crate) struct Link {
     /// The leader, as last announced by this node.
     pub(crate) view: watch::Sender<LeaderView>,
     pub(crate) max_record_bytes: u32,
-    pub(crate) feature_level: u32,
     /// Whether a request for the member list is already scheduled on this connection. Prevents
     /// duplicate requests.
     pub(crate) asking_members: AtomicBool,
-    /// Whether the node forwards streams to the leader. Unset until the client has asked the node.
-    pub(crate) can_forward: OnceLock<bool>,
     /// Whether this link reaches the leader `name` through a follower. `connection` then goes to
     /// that follower, which relays each stream.
     pub(crate) is_forwarded: bool,
@@ -131,24 +128,12 @@ impl Link {
             connection: Connection::Quic(self.quic().ok()?.clone()),
             view: self.view.clone(),
             max_record_bytes: self.max_record_bytes,
-            feature_level: self.feature_level,
             asking_members: AtomicBool::new(false),
-            can_forward: OnceLock::new(),
             is_forwarded: true,
             not_after: self.not_after,
             is_replaced: self.is_replaced.clone(),
             seats: self.seats.clone(),
         })
-    }
-
-    /// Whether the node forwards streams to the leader; nodes of earlier versions do not. Caches
-    /// the answer.
-    pub(crate) async fn can_forward(&self) -> bool {
-        if let Some(known) = self.can_forward.get() {
-            return *known;
-        }
-        let answer = self.unary(&Request::CanForward).await;
-        *self.can_forward.get_or_init(|| matches!(answer, Ok(Response::CanForward(true))))
     }
 
     pub(crate) async fn open(&self, kind: StreamKind) -> Result<(quinn::SendStream, quinn::RecvStream), ExchangeError> {

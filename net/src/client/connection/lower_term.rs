@@ -9,7 +9,6 @@
 //! those votes.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use graven_protocol::{LeaderView, Request, Response};
@@ -59,7 +58,6 @@ impl ConnectionPool {
         }
 
         tracing::debug!("the cluster has returned to a state from before term {}", known.term);
-        self.feature_level.store(0, Ordering::Relaxed);
 
         // Announcements that came during the check were compared with the outdated term.
         let links: Vec<Arc<Link>> = lock(&self.nodes).links().collect();

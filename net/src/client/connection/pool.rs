@@ -57,11 +57,6 @@ pub(crate) struct ConnectionPool {
     /// The cluster's limit for the size of a record, as announced by the most recently connected
     /// node.
     record_limit: AtomicU32,
-    /// The cluster's feature level, cached from the last time that the client asked; 0 before the
-    /// first time.
-    pub(crate) feature_level: AtomicU32,
-    /// The number of requests that succeeded after an attempt with an unknown outcome.
-    pub(crate) repeated: AtomicU32,
 }
 
 hide_connections!(ConnectionPool);
@@ -95,8 +90,6 @@ impl ConnectionPool {
             has_needed_quic: AtomicBool::new(is_reader),
             has_appended: AtomicBool::new(false),
             record_limit: AtomicU32::new(DEFAULT_RECORD_LIMIT),
-            feature_level: AtomicU32::new(0),
-            repeated: AtomicU32::new(0),
         };
         Ok(Arc::new(pool))
     }

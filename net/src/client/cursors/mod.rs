@@ -69,8 +69,8 @@ impl Cursor {
     /// `out_of_range` for an offset beyond the end of the log, with the detail `next_offset`;
     /// `conflict` for a new cursor when there are 1,024; `usage` for an invalid name (1 to 64
     /// letters, digits, `.`, `_` and `-`, not beginning with a dot or a dash); `unavailable` or
-    /// `timeout` when there is no leader, or a node does not support cursors yet; `forbidden`. If
-    /// the outcome is unknown, the cursor may have moved.
+    /// `timeout` when there is no leader; `forbidden`. If the outcome is unknown, the cursor may
+    /// have moved.
     ///
     /// # Cancel safety
     /// Dropping the future withdraws an unsent request. A sent one may still take effect.

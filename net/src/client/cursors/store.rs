@@ -173,14 +173,7 @@ impl PinnedCursor {
         let Some((stream, stream_id)) = &self.stream else { return Err(moved_cursor(&self.name)) };
         let cursor = CursorName { stream: partition_name(stream, number), name: self.name.clone() };
         let pinned = MoveCursorOf { stream_id: *stream_id, request: request(cursor) };
-        match self.client.inner.run(&pinned).await {
-            Err(failure) if failure.is_node_too_old() => {}
-            moved => return Ok(moved?.0),
-        }
-
-        // A node before 0.1.6 needs two requests, and misses a drop between them.
-        self.client.check_stream_id(stream, *stream_id).await?;
-        Ok(self.client.inner.run(&pinned.request).await?.0)
+        Ok(self.client.inner.run(&pinned).await?.0)
     }
 }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use futures_core::future::BoxFuture;
 use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, ManageCursor, Management, MoveCursor};
 
-use crate::client::requests::call::if_supported;
 use crate::client::streams::stream_start;
 use crate::client::{Client, Inner, NamedStream, RequestError, Start};
 
@@ -18,9 +17,9 @@ use crate::client::{Client, Inner, NamedStream, RequestError, Start};
 ///
 /// # Errors
 /// All methods fail with `not_found` if there is no such stream, `usage` for an invalid name,
-/// `forbidden`, and `unavailable` or `timeout` without a leader or below feature level 7. The name
-/// of a topic with several partitions is `usage` too: use [`Client::topic_cursor`], or the cursor
-/// of one [partition](Client::partition).
+/// `forbidden`, and `unavailable` or `timeout` without a leader. The name of a topic with several
+/// partitions is `usage` too: use [`Client::topic_cursor`], or the cursor of one
+/// [partition](Client::partition).
 #[derive(Debug, Clone)]
 pub struct StreamCursor {
     pub(crate) inner: Arc<Inner>,
@@ -139,7 +138,7 @@ impl Client {
         loop {
             let after = all.last().map(|last| CursorName { stream: last.stream.clone(), name: last.name.clone() });
             let request = DescribeCursors::List { stream: stream.map(str::to_owned), after };
-            let (page, more) = if_supported(self.inner.run(&request).await)?.unwrap_or_default();
+            let (page, more) = self.inner.run(&request).await?;
             all.extend(page);
             if !more {
                 return Ok(all);

@@ -76,8 +76,7 @@ impl Client {
     ///
     /// # Errors
     /// `usage` for an invalid `ttl`; `conflict` when the cluster has the maximum number of
-    /// sessions; `unavailable` or `timeout` when there is no leader, or the cluster's feature level
-    /// is below 6; `forbidden`.
+    /// sessions; `unavailable` or `timeout` when there is no leader; `forbidden`.
     pub async fn session(&self, ttl: Duration) -> Result<Session, RequestError> {
         let ttl_ms = u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX);
         let mut sent = since_boot();
@@ -165,13 +164,8 @@ impl Client {
     /// the token. If this process holds the lock itself, use [`AppendOptions::held`].
     ///
     /// # Errors
-    /// `unavailable` or `timeout` when the cluster does not support locks, or has no leader.
+    /// None. The cluster checks the lock with each append.
     pub async fn under_lock(&self, fence: u64) -> Result<AppendOptions, RequestError> {
-        // Queries an arbitrary lock, only to check that the cluster supports locks. An older node
-        // would mistake a lock's token for a huge plain fencing token, and refuse all later
-        // appends.
-        let any = LockName { kind: LockKind::Lock, name: "-".to_owned() };
-        self.inner.holder(&any, None).await?;
         Ok(AppendOptions { expect: None, fence: Fence::Lock(fence).encode() })
     }
 }

@@ -2,12 +2,11 @@
 //! node. A *call* is a request to the application that embeds the nodes.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
-use graven_protocol::call::{CALL_BYTES_MAX, CALLS_LEVEL, CallReply};
-use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
+use graven_protocol::call::{CALL_BYTES_MAX, CallReply};
+use graven_protocol::operation::{Operation, Semantics};
 use graven_protocol::receipts::{IssueReceipt, Receipt};
 use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind, operation};
 use tokio::time::Instant;
@@ -57,8 +56,7 @@ impl Client {
     ///
     /// # Errors
     /// `too_large` for more than 16,384 records; `trimmed`; `unavailable` or `timeout` when there
-    /// is no leader, or the cluster's feature level is below 8; `forbidden`. The append itself
-    /// stays committed in any case.
+    /// is no leader; `forbidden`. The append itself stays committed in any case.
     pub async fn receipt(&self, stream: Option<&str>, ack: &Ack) -> Result<Receipt, RequestError> {
         self.run(&IssueReceipt { stream: stream.map(str::to_owned), offset: ack.first, count: ack.records }).await
     }
@@ -100,17 +98,6 @@ impl Client {
     }
 }
 
-impl Client {
-    /// The number of idempotent requests that succeeded on a retry, after the answer to an earlier
-    /// attempt was lost. The retry's answer may reflect changes that the earlier attempt made.
-    /// Public only for the `graven` command.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn repeated_requests(&self) -> u32 {
-        self.inner.pool.repeated.load(Ordering::Relaxed)
-    }
-}
-
 impl Inner {
     /// Sends an operation to the leader, and retries if the operation's [`Semantics`] allow that.
     pub(crate) async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
@@ -143,10 +130,7 @@ impl Inner {
             loop {
                 let failure =
                     match send_once(&pool, TransportChoice::of_operation(&envelope), budget, attempt, unknown).await {
-                        Ok(reply) => {
-                            pool.repeated.fetch_add((outcome == Outcome::Unknown).into(), Ordering::Relaxed);
-                            return Ok(reply);
-                        }
+                        Ok(reply) => return Ok(reply),
                         Err(failure) => failure,
                     };
 
@@ -170,17 +154,6 @@ fn exchange(
     request: Bytes,
 ) -> BoxFuture<'static, Result<Reply<Bytes>, ExchangeError>> {
     Box::pin(async move {
-        // The node's feature level is checked before sending, because an older node closes the
-        // connection when it sees an unknown kind of stream.
-        let needed_level = if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL };
-        if link.feature_level < needed_level {
-            // The node is too old for this request. For an operation (a request to the node
-            // itself), return `usage`, because `unavailable` would be retried until the timeout.
-            // The caller can then use its fallback for old nodes at once.
-            let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
-            return Ok(Reply::Failed(Failure::unsupported_by(code, &link.name, link.feature_level)));
-        }
-
         let reply = match link.tcp() {
             Some(tcp) => replies::decode(tcp.ask(Kind::Operation, request).await?)?,
             None => match link.open(kind).await {
@@ -197,7 +170,7 @@ fn exchange(
     })
 }
 
-/// Maps the error "the leader is too old for this operation" to `None`, and passes other results
+/// Maps a node's refusal of an operation that it does not know to `None`, and passes other results
 /// through.
 pub(crate) fn if_supported<T>(reply: Result<T, Failure>) -> Result<Option<T>, Failure> {
     match reply {

@@ -1,7 +1,6 @@
 //! Retries of requests: the pause between attempts, when to give up, and the error that says why.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
@@ -9,7 +8,7 @@ use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::time::Instant;
 
 use crate::client::calls::Budget;
-use crate::client::connection::link::{Link, TransportChoice};
+use crate::client::connection::link::TransportChoice;
 use crate::client::connection::pool::{ConnectionPool, client_closed};
 use crate::lock::lock;
 
@@ -73,10 +72,7 @@ impl ConnectionPool {
                     last_failure = Some(failure)
                 }
                 Ok(Some(Response::Failed(failure))) => return Err(with_outcome(failure, asked)),
-                Ok(Some(response)) => {
-                    self.repeated.fetch_add(asked_before.into(), Ordering::Relaxed);
-                    return Ok(response);
-                }
+                Ok(Some(response)) => return Ok(response),
                 Ok(None) | Err(_) => {}
             }
 
@@ -152,11 +148,9 @@ impl ConnectionPool {
         self.fatal_failure().or_else(refused)
     }
 
-    /// Whether some connected node can forward streams to the leader. A node that has not been
-    /// asked yet is assumed to support forwarding.
+    /// Whether some node is connected, which can forward streams to the leader.
     fn has_forwarding_node(&self) -> bool {
-        let forwards = |link: Arc<Link>| link.can_forward.get().copied().unwrap_or(true);
-        lock(&self.nodes).values().filter_map(|node| node.live(TransportChoice::Any)).any(forwards)
+        lock(&self.nodes).values().any(|node| node.live(TransportChoice::Any).is_some())
     }
 
     /// Returns the last error from dialling the leader, if all of the leader's addresses have

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_protocol::levels::NAMES_LEVEL;
 use graven_protocol::snapshots::{BLOCK_BYTES, BlockHead};
 use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use quinn::ReadExactError;
@@ -28,9 +27,6 @@ pub(super) async fn open(
     kind: StreamKind,
     message: &[u8],
 ) -> Result<(quinn::SendStream, Incoming), Failure> {
-    if link.feature_level < NAMES_LEVEL {
-        return Err(unavailable(format!("node {} does not support snapshots; upgrade it first", link.name)));
-    }
     let (mut send, recv) = link.open(kind).await.map_err(|cause| unavailable(link.lost(cause)))?;
     send.write_all(message).await.map_err(|cause| unavailable(link.lost(cause)))?;
     Ok((send, Incoming { link, recv, filled: 0 }))

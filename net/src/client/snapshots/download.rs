@@ -106,8 +106,6 @@ impl Download {
                     }
                     without_state += 1;
                 }
-                // A saved state is requested as a snapshot, so a node without snapshots has none.
-                Ok(Err(failure)) if failure.is_node_too_old() => without_state += 1,
                 Ok(Err(failure)) => {
                     has_machine |= failure.number(STATE_MACHINES).is_some_and(|machines| machines > 0);
                     last_error = Some(failure);

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use graven_protocol::levels::HOLDERS_LEVEL;
 use graven_protocol::snapshots::{PutRequest, SnapshotEntry, SnapshotInfo};
 use graven_protocol::{Request, Response};
 use tokio::io::AsyncRead;
@@ -147,11 +146,11 @@ impl Client {
     }
 
     /// Asks the leader for the ids of the snapshots that each node stores. `None` if the leader is
-    /// unreachable, or too old for the request.
+    /// unreachable.
     async fn snapshot_holders(&self) -> Option<Vec<(String, Vec<u64>)>> {
         let pool = &self.inner.pool;
         let _ = pool.view().wait_for(|view| view.leader.is_some()).await;
-        let link = pool.leader_link().await.ok().filter(|link| link.feature_level >= HOLDERS_LEVEL)?;
+        let link = pool.leader_link().await.ok()?;
         match link.unary(&Request::SnapshotHolders).await.ok()? {
             Response::SnapshotHolders(holders) => Some(holders),
             _ => None,

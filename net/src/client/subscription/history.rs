@@ -104,7 +104,8 @@ impl History {
     async fn check_last(&self, node: &str) -> Result<(), Failure> {
         let Some(last) = self.last else { return Ok(()) };
         let checked = self.client.run_at(node, &self.source.position_check(last)).await;
-        // A node under repair knows no operation, and refuses the subscription too.
+        // A node of the previous release knows no operation while it is under repair, and refuses
+        // the subscription too.
         if_supported(checked.map_err(RequestError::into_failure)).map(drop)
     }
 }

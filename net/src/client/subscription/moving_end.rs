@@ -9,7 +9,6 @@ use tokio::time::timeout;
 
 use super::source::Source;
 use crate::client::connection::link::Link;
-use crate::client::requests::call::if_supported;
 use crate::client::{Client, Consistency, RequestError, SubscribeOptions};
 
 pub(super) struct MovingEnd {
@@ -94,7 +93,7 @@ impl Client {
     /// only for the `graven` command.
     #[doc(hidden)]
     pub async fn check_work_queue(&self, stream: &str) -> Result<(), RequestError> {
-        match if_supported(self.inner.run(&DescribeCompacted::Stream(stream.to_owned())).await)?.flatten() {
+        match self.inner.run(&DescribeCompacted::Stream(stream.to_owned())).await? {
             Some(_) => Err(compacted_work_queue().into()),
             None => Ok(()),
         }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use graven_protocol::feed::{Start, SubscribeRequest};
-use graven_protocol::stream_sets::STREAM_SETS_LEVEL;
 use graven_protocol::{ErrorCode, Failure};
 use tokio::time::timeout;
 
@@ -72,10 +71,6 @@ impl Place {
     }
 
     async fn subscribe(&mut self, pool: &ConnectionPool, link: Arc<Link>) -> Result<Reader, Failure> {
-        if self.source.is_set() && link.feature_level < STREAM_SETS_LEVEL {
-            return Err(lost(format!("node {} cannot read topics and prefixes; upgrade it first", link.name)));
-        }
-
         let is_at_start = !self.has_begun || self.trims.is_floating();
         let has_no_keys = is_at_start && self.tombstones.starts_without_keys();
         let baseline = async { if has_no_keys { self.tombstones.take_baseline(&link.name).await } else { Ok(()) } };

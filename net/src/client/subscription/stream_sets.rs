@@ -33,8 +33,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`NamedStream::subscribe`](crate::client::NamedStream::subscribe); `unavailable` if all
-    /// nodes are older than feature level 9.
+    /// As [`NamedStream::subscribe`](crate::client::NamedStream::subscribe).
     pub async fn subscribe_topic(&self, name: &str, options: SubscribeOptions) -> Result<Subscription, SubscribeError> {
         self.subscribe_partitions(name, Vec::new(), options).await
     }

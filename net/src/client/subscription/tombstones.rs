@@ -134,6 +134,7 @@ impl Tombstones {
 
 async fn removed_at(client: &Client, node: &str, source: DescribeCompacted) -> Result<RemovedTombstones, Failure> {
     let removed = client.run_at(node, &DescribeTombstones(source)).await.map_err(RequestError::into_failure);
-    // A node under repair knows no operation, and refuses the subscription too.
+    // A node of the previous release knows no operation while it is under repair, and refuses the
+    // subscription too.
     Ok(if_supported(removed)?.unwrap_or_default())
 }

@@ -89,8 +89,8 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         facts.tables = client.run(&DescribeTables).await.unwrap_or_default();
         facts.shortfalls = match client.run(&ListShortfalls).await {
             Err(error) if error.code() == ErrorCode::Unavailable => Err(error.to_string()),
-            // Treat any other error as an empty list: older leaders do not know the request, and
-            // restricted clients are not allowed to send it.
+            // Treat any other error as an empty list: restricted clients are not allowed to send
+            // it.
             listed => Ok(listed.unwrap_or_default()),
         };
         facts.cursors = crate::cluster::status::lagging_cursors(&client).await;
@@ -110,7 +110,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         }
     }
 
-    // A failure is no finding: the node is older or under repair, or the caller is no admin.
+    // A failure is no finding: the node is under repair, or the caller is no admin.
     let plan = |name| tokio::time::timeout(REFUSAL_TIMEOUT, client.run_at(name, &CanBeginBackup));
     let plans = join_all(facts.nodes.keys().map(String::as_str).map(plan)).await;
     let lacking = facts.nodes.keys().zip(plans).filter(|(_, plan)| matches!(plan, Ok(Ok(false))));

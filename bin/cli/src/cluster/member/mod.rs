@@ -260,7 +260,7 @@ async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, glob
 async fn describe(node: &NewNode, global: &Global) -> CliResult<NewMember> {
     let name = &node.name;
     let report = ask_new_node(node, global, async |client| client.node_report(name).await).await?;
-    let unclear = || Failure::internal(format!("{name} does not report its id and incarnation; upgrade it"));
+    let unclear = || Failure::internal(format!("{name} does not report its id and incarnation; see its log"));
     let incarnation = report.status.incarnation.as_deref().and_then(|hex| u128::from_str_radix(hex, 16).ok());
     Ok(NewMember {
         id: report.status.id.ok_or_else(unclear)?,

@@ -4,7 +4,7 @@
 //! added. It is promoted if the old one had a vote. Their ids tell them apart, so an interrupted
 //! replacement can be repeated.
 
-use graven_net::client::{Client, MemberChange, MemberEntry, MemberRole, NewMember, NodeRole, NodeValue};
+use graven_net::client::{Client, MemberChange, MemberEntry, MemberRole, NewMember, NodeRole};
 use graven_node::init::NewNode;
 use graven_node::internals::NEWEST_NODE_ID;
 use graven_protocol::audit::ReadAudit;
@@ -12,6 +12,7 @@ use tokio::time::{Duration, Instant};
 
 use super::{Loss, RETRY_EVERY, Replaced, describe, find, remove, when_caught_up};
 use crate::Global;
+use crate::cluster::status::number_of;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::note;
 
@@ -152,12 +153,8 @@ async fn check_at_leader(client: &Client, old: &MemberEntry, new: &NewMember, gl
     loop {
         let nodes = client.status().await.nodes;
         let leader = nodes.iter().filter(|node| node.role == NodeRole::Leader).max_by_key(|node| node.term);
-        if let Some(leader) = leader {
-            // An older leader does not report the ids of removed members.
-            let newest = match leader.more.get(NEWEST_NODE_ID) {
-                Some(Some(NodeValue::Number(newest))) => *newest,
-                _ => client.members().await?.members.iter().map(|member| member.id).max().unwrap_or(0),
-            };
+        let leader = leader.and_then(|leader| Some((leader, number_of(leader, NEWEST_NODE_ID)?)));
+        if let Some((leader, newest)) = leader {
             if *id <= newest {
                 let next = "stop it, and run `graven init --join` with --replace again";
                 return refuse(format!("the {name} that answers has id {id}, which is not above {newest}; {next}"));

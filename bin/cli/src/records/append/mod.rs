@@ -25,7 +25,6 @@ use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_node::handle::is_json_type;
 use graven_node::render::input::{InputFormat, JsonPointer};
-use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use graven_protocol::record_fields::{Headers, RecordFields};
@@ -162,9 +161,6 @@ impl Append {
         let split = self.split(max_record_bytes).map_err(nothing_acknowledged)?;
         let grouping = Grouping { records: self.batch, max_record_bytes };
 
-        if self.receipt {
-            signals.interrupt(check_receipts(&client)).await.map_err(nothing_acknowledged)?;
-        }
         let route = signals.interrupt(self.route(&client)).await.map_err(nothing_acknowledged)?;
         let takes_json = signals.interrupt(self.inspect(&client, global)).await.map_err(nothing_acknowledged)?;
         let split = if takes_json || !matches!(format, InputFormat::Raw(_)) { split.for_json() } else { split };
@@ -264,17 +260,10 @@ impl Append {
     /// one partition of a topic.
     async fn inspect(&self, client: &Client, global: &Global) -> CliResult<bool> {
         let Some(name) = self.stream.as_ref().or(self.topic.as_ref()) else { return Ok(false) };
-        let found = match client.run(&FindPartitions { topic: name.clone(), skip: u32::MAX }).await {
-            // The leader runs an older version that cannot describe topics, so ask for the stream's
-            // attributes instead.
-            Err(error) if error.failure().is_node_too_old() => {
-                client.stream(name).info().await?.map(|info| (info.attributes.content_type, 1))
-            }
-            Err(error) => return Err(lookup_failure(error.into_failure(), name)),
-            Ok(found) => found.map(|found| (found.content_type, found.count)),
-        };
+        let found = client.run(&FindPartitions { topic: name.clone(), skip: u32::MAX }).await;
+        let found = found.map_err(|error| lookup_failure(error.into_failure(), name))?;
 
-        let (content_type, count) = found.unwrap_or_default();
+        let (content_type, count) = found.map(|found| (found.content_type, found.count)).unwrap_or_default();
         if count > 1 && self.stream.is_some() {
             let advice = "--stream appends only to partition 0, --topic to the partition of each key";
             out::note(global, format_args!("{name} has {count} partitions; {advice}"));
@@ -329,17 +318,6 @@ impl Append {
 
 fn nothing_acknowledged(failure: Failure) -> Failure {
     failure.with("acknowledged", Value::Null)
-}
-
-/// Fails if the cluster cannot issue signed receipts for appends. Called before anything is
-/// appended.
-async fn check_receipts(client: &Client) -> CliResult {
-    if client.status().await.nodes.iter().any(|node| node.feature_level >= Some(AUDIT_LEVEL)) {
-        return Ok(());
-    }
-    let message =
-        format!("receipts need feature level {AUDIT_LEVEL}; upgrade all nodes, then `graven member finish-upgrade`");
-    Err(Failure::new(ErrorCode::Unavailable, message))
 }
 
 /// The error for a failed lookup of the target `name`. The node refuses a lookup outside the

@@ -13,15 +13,13 @@ use graven_node::config::parse_duration;
 use graven_node::render::range::parse_time;
 use graven_node::render::topics::JsonWhole;
 use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
-use graven_protocol::Outcome;
 use graven_protocol::archive::{IsCompacted, SetCompacted};
 use graven_protocol::stream_retention::CreateStream;
-use graven_protocol::topic_work::CountPartitions;
 use graven_protocol::topics::{CreateOnce, CreateTopic, PARTITIONS_MAX, split_partition};
 use serde::Serialize;
 use serde_json::json;
 
-use self::topic_info::{TopicDetails, if_known, print_topics, topics};
+use self::topic_info::{TopicDetails, print_topics, topics};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::{Global, context, out};
 
@@ -169,25 +167,20 @@ struct JsonDetails<'a> {
     retention: JsonRetention,
     compact: bool,
     cursors: &'a [CursorInfo],
-    /// The partitions and consumer groups of the stream's topic; `None` if the node's version is
-    /// too old to describe topics.
+    /// The partitions and consumer groups of the stream's topic.
     #[serde(flatten)]
-    topic: Option<JsonWhole<'a>>,
+    topic: JsonWhole<'a>,
 }
 
 impl JsonDetails<'_> {
-    fn of<'a>(
-        details: &'a StreamDetails,
-        cursors: &'a [CursorInfo],
-        topic: Option<&'a TopicDetails>,
-    ) -> JsonDetails<'a> {
+    fn of<'a>(details: &'a StreamDetails, cursors: &'a [CursorInfo], topic: &'a TopicDetails) -> JsonDetails<'a> {
         JsonDetails {
             stream: JsonStream::of(&details.info),
             first_offset: details.first_offset,
             retention: JsonRetention::of(details.retention),
             compact: false,
             cursors,
-            topic: topic.map(TopicDetails::json),
+            topic: topic.json(),
         }
     }
 
@@ -234,8 +227,9 @@ impl Action {
                 let keep_bytes = retention.keep_bytes.and_then(|KeepBytes(bytes)| bytes);
                 let retention = StreamRetention { keep, keep_bytes };
 
-                let settings = Settings { attributes, retention, partitions: *partitions, is_compacted: *compact };
-                create(client, name, settings, global).await?;
+                let stream = CreateStream { name: name.clone(), attributes, is_closed: false, source: None, retention };
+                let topic = CreateTopic { stream, partitions: *partitions, settings: BTreeMap::new() };
+                create(client, topic, *compact).await?;
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))
             }
             Action::Set { name, retention, ttl, compact, no_compact, partitions } => {
@@ -269,7 +263,7 @@ impl Action {
                 let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
                 let cursors = client.partition(name, 0).cursors().await?;
                 let topic = TopicDetails::of(client, name).await?;
-                let compact = if_known(client.run(&IsCompacted(name.clone())).await)?.flatten().unwrap_or(false);
+                let compact = client.run(&IsCompacted(name.clone())).await?.unwrap_or(false);
                 if compact && !global.json {
                     out::note(
                         global,
@@ -277,10 +271,8 @@ impl Action {
                     );
                 }
 
-                let details = JsonDetails { compact, ..JsonDetails::of(&details, &cursors, topic.as_ref()) };
-                out::print_result(global, &details, || {
-                    details.table() + &topic.as_ref().map(TopicDetails::tables).unwrap_or_default()
-                })
+                let details = JsonDetails { compact, ..JsonDetails::of(&details, &cursors, &topic) };
+                out::print_result(global, &details, || details.table() + &topic.tables())
             }
             Action::Close { name } => {
                 client.stream(name).close().await?;
@@ -322,71 +314,11 @@ async fn check_own_retention(client: &Client, name: &str, new_keep_bytes: Option
     Ok(())
 }
 
-/// The settings that `graven stream create` gives a stream.
-#[derive(Clone, PartialEq, Eq)]
-struct Settings {
-    attributes: StreamAttributes,
-    retention: StreamRetention,
-    partitions: u32,
-    is_compacted: bool,
-}
-
-impl Settings {
-    async fn of(client: &Client, name: &str) -> Result<Settings, Failure> {
-        let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
-        Ok(Settings {
-            attributes: details.info.attributes,
-            retention: details.retention,
-            partitions: if_known(client.run(&CountPartitions(name.to_owned())).await)?.unwrap_or(1),
-            is_compacted: if_known(client.run(&IsCompacted(name.to_owned())).await)?.flatten().unwrap_or(false),
-        })
-    }
-}
-
-/// Creates a stream, and fails if it exists.
-async fn create(client: &Client, name: &str, settings: Settings, global: &Global) -> CliResult {
-    let Settings { attributes, retention, partitions, is_compacted } = settings.clone();
-    let stream = CreateStream { name: name.to_owned(), attributes, is_closed: false, source: None, retention };
-    let topic = CreateTopic { stream, partitions, settings: BTreeMap::new() };
-
-    let is_own = match if_known(client.run(&CreateOnce { topic, is_compacted, nonce: rand::random() }).await)? {
-        Some(is_own) => is_own,
-        None => create_without_nonce(client, name, settings, global).await?,
-    };
-    if is_own { Ok(()) } else { Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already"))) }
-}
-
-/// Creates a stream below feature level 15. Returns whether the stream seems to be this command's.
-async fn create_without_nonce(client: &Client, name: &str, settings: Settings, global: &Global) -> CliResult<bool> {
-    let stream = client.stream(name);
-    let was_missing = match stream.info().await {
-        // Ignore a forbidden lookup. If the creation is forbidden too, its error names the
-        // permission that the user really needs.
-        Err(error) if error.code() == ErrorCode::Forbidden => false,
-        found => found?.is_none(),
-    };
-
-    let repeated_before = client.repeated_requests();
-    let Settings { attributes, retention, partitions, is_compacted } = settings.clone();
-    let is_new = match partitions {
-        _ if is_compacted => stream.create_compacted(attributes, retention, partitions).await?,
-        1 => stream.create_with(attributes, retention).await?,
-        _ => stream.create_partitioned(attributes, retention, partitions).await?,
-    };
-    if is_new {
-        return Ok(true);
-    }
-
-    // After a lost answer, the retry finds the stream of its own first attempt, or that of another
-    // client. Only the stream's settings can tell.
-    if was_missing && client.repeated_requests() != repeated_before {
-        let found = Settings::of(client, name).await.map_err(|failure| failure.with_outcome(Outcome::Unknown))?;
-        if found == settings {
-            out::note(global, format_args!("an answer was lost, so another client may have created the same stream"));
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// Creates a stream or topic, and fails if it exists.
+async fn create(client: &Client, topic: CreateTopic, is_compacted: bool) -> CliResult {
+    let exists = Failure::new(ErrorCode::Conflict, format!("there is a stream {:?} already", topic.stream.name));
+    let is_own = client.run(&CreateOnce { topic, is_compacted, nonce: rand::random() }).await?;
+    if is_own { Ok(()) } else { Err(exists) }
 }
 
 /// The JSON form of one stream in the output of `graven stream list`.
@@ -409,7 +341,7 @@ struct Place<'a> {
 async fn print_streams(client: &Client, prefix: &str, global: &Global) -> CliResult {
     let streams = client.streams(prefix).await?;
     let has_numbers = streams.iter().any(|stream| split_partition(&stream.name).1 > 0);
-    let topics = if has_numbers { if_known(topics(client, prefix).await)?.unwrap_or_default() } else { Vec::new() };
+    let topics = if has_numbers { topics(client, prefix).await? } else { Vec::new() };
 
     let place = |name: &str| {
         let count = |name: &str| {

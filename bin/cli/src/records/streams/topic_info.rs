@@ -21,13 +21,10 @@ pub(crate) struct TopicDetails {
 }
 
 impl TopicDetails {
-    /// Queries the partitions and consumer groups of `topic`; `None` if the node's version is too
-    /// old to describe topics.
-    pub(crate) async fn of(client: &Client, topic: &str) -> CliResult<Option<TopicDetails>> {
-        let Some(partitions) = if_known(client.run(&DescribePartitions(topic.to_owned())).await)? else {
-            return Ok(None);
-        };
-        let scheduled = if_known(client.run(&DescribeScheduled(topic.to_owned())).await)?.unwrap_or_default();
+    /// Queries the partitions and consumer groups of `topic`.
+    pub(crate) async fn of(client: &Client, topic: &str) -> CliResult<TopicDetails> {
+        let partitions = client.run(&DescribePartitions(topic.to_owned())).await?;
+        let scheduled = client.run(&DescribeScheduled(topic.to_owned())).await?;
 
         let mut groups: Vec<GroupInfo> = Vec::new();
         loop {
@@ -35,7 +32,7 @@ impl TopicDetails {
             let (page, more) = client.run(&DescribeGroups::List { topic: topic.to_owned(), after }).await?;
             groups.extend(page);
             if !more {
-                return Ok(Some(TopicDetails { partitions, groups, scheduled }));
+                return Ok(TopicDetails { partitions, groups, scheduled });
             }
         }
     }
@@ -71,14 +68,6 @@ impl TopicDetails {
         };
         let headings = ["group", "kind", "state", "members", "lag", "lag_seconds", "uncommitted"];
         format!("\n{partitions}\n{}", out::table(&headings, 3.., self.groups.iter().map(row)))
-    }
-}
-
-/// Unwraps the reply to a request; `None` if the node's version is too old to support the request.
-pub(crate) fn if_known<T>(reply: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
-    match reply {
-        Err(error) if error.failure().is_node_too_old() => Ok(None),
-        reply => reply.map(Some),
     }
 }
 

@@ -165,7 +165,7 @@ async fn keep_files_pinned(client: Client, node: Option<String>) {
     let nothing = ArchiveRange { serial: 0, crc: 0, from: 0, to: 0 };
     for _ in 0..HOLD_RENEWALS {
         tokio::time::sleep(HOLD_EVERY).await;
-        // Best effort: a node may be down, or too old to have an archive.
+        // Best effort: a node may be down.
         let _ =
             tokio::time::timeout(HOLD_TIMEOUT, join_all(nodes.iter().map(|node| client.run_at(node, &nothing)))).await;
     }

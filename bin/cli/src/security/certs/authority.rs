@@ -2,9 +2,9 @@
 //! keeps running.
 //!
 //! The stages and their files are in [`Replacement`]. Test handshakes show which CA each member
-//! trusts and which certificate the member presents, even if the member runs an earlier version.
-//! These handshakes need the CA's key. The key of an external CA (an "outside authority") is not
-//! available, so in that case the members' status reports are read instead.
+//! trusts and which certificate the member presents. These handshakes need the CA's key. The key of
+//! an external CA (an "outside authority") is not available, so in that case the members' status
+//! reports are read instead.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -21,7 +21,6 @@ use graven_net::tls::{
 use graven_node::internals::{
     CERTIFICATE_AUTHORITY, OLD_AUTHORITY_CLIENTS, OLD_AUTHORITY_CONNECTIONS, TRUSTED_AUTHORITIES, replace_users_file,
 };
-use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 use graven_wal::owner::Owner;
 use serde_json::json;
 use tokio::time::Instant;
@@ -128,9 +127,6 @@ impl Replace {
         if root.as_ref().is_some_and(|root| first.is(root)) {
             return Err(Failure::usage("--authority names the cluster's present authority; name the new root"));
         }
-        if root.is_some() {
-            context::block_on(global, self.check_level(global))?;
-        }
 
         if !self.second().exists() {
             // It is enough that no node contradicts the directory.
@@ -165,26 +161,6 @@ impl Replace {
             "a second authority is trusted beside the first, which goes on signing",
             &next,
         )
-    }
-
-    /// Fails if the cluster's feature level is too low for an external CA. If the cluster does not
-    /// answer, only prints a note.
-    async fn check_level(&self, global: &Global) -> CliResult {
-        let Ok(client) = self.connect(global).await else {
-            out::note(global, "the cluster does not answer; upgrade all nodes before they get the new ca.crt");
-            return Ok(());
-        };
-        let levels = client.status().await.nodes.into_iter().filter_map(|node| node.feature_level);
-        match levels.max().filter(|level| *level < OUTSIDE_AUTHORITY_LEVEL) {
-            None => Ok(()),
-            Some(level) => Err(Failure::new(
-                ErrorCode::Conflict,
-                format!(
-                    "the cluster is at feature level {level}, and an outside authority needs \
-                     {OUTSIDE_AUTHORITY_LEVEL}; upgrade all nodes and clients, and run `graven member finish-upgrade`"
-                ),
-            )),
-        }
     }
 
     /// Writes a certificate signing request for the admin and for each node in the cluster's
@@ -250,9 +226,6 @@ impl Replace {
 
     async fn switch(&self, global: &Global) -> CliResult {
         let second = load(&self.second())?;
-        if second.authority().is_none() {
-            self.check_level(global).await?;
-        }
         if let Some(authority) = second.authority().filter(|_| self.has_lost_admin(global)) {
             return self.switch_after_loss(&second, authority, global).await;
         }
@@ -652,7 +625,6 @@ async fn clients_of_first(client: &Client) -> Vec<String> {
         for node in client.status().await.nodes {
             if let Some(Some(NodeValue::Text(clients))) = node.more.get(OLD_AUTHORITY_CLIENTS) {
                 users.push(format!("at {}: {clients}", node.name));
-                // An older node does not count the connections.
                 may_be_connected |= node.more.get(OLD_AUTHORITY_CONNECTIONS) != Some(&Some(NodeValue::Number(0)));
             }
         }

@@ -61,7 +61,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Findings) {
             None if matches!(node.state, Some(NodeState::Recovering | NodeState::Damaged)) => {}
             None if node.reachable => {
                 let what = "it does not report the state of its disk, clock and peers";
-                let advice = "upgrade it, or try again when it is less busy";
+                let advice = "try again when it is less busy";
                 found.add(Level::Note, "no_health", Some(&node.name), what, advice);
             }
             None => {}
@@ -430,7 +430,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
             found.add(if first < &*now { Level::Error } else { Level::Warning }, "certificate", name, warning, RENEW);
         }
         (Some(_), None) => {}
-        // Nodes of earlier versions send no certificate warning, so check the expiry date here.
+        // A node under repair sends no certificate warning, so check the expiry date here.
         (None, _) => {
             let certificate = format!("the certificate of {}", node.name);
             found.certificate(

@@ -51,11 +51,7 @@ pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Find
         found.add(Level::Warning, "socket_buffers", Some(name), what, advice);
     }
 
-    // Older nodes report only their total elections since startup, including planned leadership
-    // transfers. For those nodes, use the average per hour.
-    let hours = health.uptime_ms.div_ceil(3_600_000).max(1);
-    let elections = number_of(status, RECENT_ELECTIONS).unwrap_or(health.elections / hours);
-    if elections >= ELECTIONS_MIN {
+    if let Some(elections @ ELECTIONS_MIN..) = number_of(status, RECENT_ELECTIONS) {
         let what = format!("it has won {elections} elections within an hour");
         let advice =
             "look for pauses of the hosts, disks and network of its peers; or raise raft.election_ms on all nodes";

@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
 use graven_net::client::{ClusterStatus, MemberList, MemberRole, NodeHealth, NodeRole, NodeState, NodeStatus};
+use graven_node::internals::RECENT_ELECTIONS;
 use graven_protocol::space::SpaceUse;
 use graven_protocol::stream_retention::LogFront;
 use graven_protocol::{FollowerLag, MemberEntry, NodeValue, PeerHealth, SocketHealth};
@@ -357,7 +358,7 @@ fn a_stalled_group_is_reported_once_for_all_its_partitions() {
     };
     let group = graven_protocol::topic_info::GroupInfo { stalled_ms: 600_000, uncommitted: 2, ..Default::default() };
     assert_eq!(one(&stalled(Some(vec![group]))), (Level::Warning, "cursor_stalled", None));
-    assert_eq!(stalled(None).len(), 3, "an older node describes only cursors");
+    assert_eq!(stalled(None).len(), 3, "without the groups, each cursor is reported");
 }
 
 #[test]
@@ -398,12 +399,10 @@ fn sockets_files_elections_and_peers_are_judged() {
     let files = |used, limit| health(|health| health.open_files = Some(Usage { used, limit }));
     assert_eq!(files(40, 256), (Level::Warning, "open_files"));
     assert_eq!(files(60_000, 65_536), (Level::Warning, "open_files"));
-    assert_eq!(health(|health| health.elections = 5), (Level::Warning, "elections"));
-    let calm = found(|cluster| {
-        let health = &mut cluster.nodes.get_mut("n2").expect("there").health;
-        (health.elections, health.uptime_ms) = (9, 100 * 3_600_000);
-    });
-    assert_eq!(calm, [], "nine elections in a hundred hours");
+    let elections =
+        |count| found(|cluster| say(&mut cluster.status.nodes[1], RECENT_ELECTIONS, NodeValue::Number(count)));
+    assert_eq!(one(&elections(5)), (Level::Warning, "elections", Some("n2")));
+    assert_eq!(elections(1), []);
     assert_eq!(health(|health| health.peers[1].up = false), (Level::Warning, "peer_down"));
     let starting = found(|cluster| {
         cluster.nodes.get_mut("n2").expect("there").health.peers[1].up = false;
