@@ -61,7 +61,7 @@ pub const MAX_REQUEST_BYTES: usize = 4 << 10;
 pub const MAX_SUBSCRIBE_BYTES: usize = 12 << 10;
 
 /// A session id has two parts, and this is the bit position at which the upper part starts. The
-/// upper part is a tag of the client; before [`levels::SHARED_SESSIONS_LEVEL`] it is 0 unless the
-/// client is restricted. The lower part is random. Below feature level 14, it is instead the index
-/// of the log entry that opened the session.
+/// upper part is a tag of the client, and the lower part is random. In sessions of older stored
+/// data, the tag may be 0, and the lower part may be the index of the log entry that opened the
+/// session.
 pub const SESSION_TAG_SHIFT: u32 = 44;

@@ -17,8 +17,7 @@ use crate::quorum;
 use crate::types::{Index, NodeId, Role, Tick};
 
 /// The special token of a [`Message::ReadIndex`] that requests no read. Such a message only tells
-/// the leader that clients are reading at the follower. Leaders that run an older version reply to
-/// it anyway.
+/// the leader that clients are reading at the follower.
 const READERS: u64 = 0;
 
 /// Maximum number of reads waiting at one node; further reads get [`ReadError::Busy`]. Each read

@@ -275,7 +275,7 @@ pub(super) async fn check_quota<S: Service>(service: &S, caller: &Caller) -> Res
 }
 
 /// Refuses an invalid append with `failure`, unless the append is already stored. It may be stored
-/// if it is a retry, and an earlier version of graven accepted the first attempt.
+/// if it is a retry, and a leader with other rules accepted the first attempt.
 ///
 /// Only the service can tell, so this returns a placeholder to submit instead of the append. The
 /// service acknowledges the placeholder if it is a duplicate, and never stores it.

@@ -101,9 +101,8 @@ impl Caller {
         if self.scope.is_some() { self.name_tag() } else { 0 }
     }
 
-    /// A hash of the caller's name that fits into a session id; never 0. It marks the sessions of a
-    /// restricted caller as its own. At feature levels where each client has a quota of sessions,
-    /// it marks the sessions of every caller.
+    /// A hash of the caller's name that fits into a session id; never 0. It marks the caller's
+    /// sessions as its own, for access checks and for its quota of sessions.
     #[must_use]
     pub fn name_tag(&self) -> u32 {
         // The owner tag in a session id must leave the id's top bit clear, because that bit marks

@@ -51,8 +51,7 @@ struct Head {
     role: Role,
 }
 
-/// Encodes a caller: its [`Head`], followed by its scope if it is restricted. A leader of an
-/// earlier version refuses any bytes after the `Head`, so it cannot silently ignore the scope.
+/// Encodes a caller: its [`Head`], followed by its scope if it is restricted.
 fn encode_caller(caller: &Caller) -> Result<Vec<u8>, wire::WireError> {
     let head = Head { name: caller.name.to_string(), role: caller.role };
     match (caller.scope.as_deref(), Origin::current()) {
@@ -350,8 +349,7 @@ pub async fn request_at(
     forward_once(streams, node, StreamKind::Unary, caller, ask).await
 }
 
-/// Sends an encoded operation to the leader on behalf of `caller`, without retrying. The leader
-/// must support operations (feature level 7).
+/// Sends an encoded operation to the leader on behalf of `caller`, without retrying.
 ///
 /// # Errors
 /// The leader's own failure, or `unavailable`. Its outcome is *refused* if the leader was not
@@ -423,8 +421,7 @@ async fn open_as(
     Ok(stream)
 }
 
-/// Changes a key at the leader on behalf of `caller`, and returns the revision of the change. The
-/// leader must support keys (feature level 5).
+/// Changes a key at the leader on behalf of `caller`, and returns the revision of the change.
 ///
 /// # Errors
 /// The failure's outcome is *refused* if the leader was not reached, and *unknown* if it did not
@@ -471,8 +468,7 @@ pub struct AnswerReceiver {
 }
 
 impl ForwardedAppends {
-    /// Opens the stream on behalf of `caller`. The leader must support
-    /// [`StreamKind::NumberedAppend`]: feature level 5.
+    /// Opens the stream on behalf of `caller`.
     ///
     /// # Errors
     /// The leader cannot be reached.
@@ -539,7 +535,6 @@ async fn open(
     match timeout(ACCEPT_TIMEOUT + 4 * round_trip, stream.recv.read_exact(&mut accepted)).await {
         Ok(Ok(())) => Ok(stream),
         Ok(Err(cause)) => Err(cause.into()),
-        // A leader of an earlier version ignores forwarded streams, so the wait times out.
         Err(_) => Err(OpenError::NotAccepted),
     }
 }

@@ -47,8 +47,7 @@ impl Origin {
     }
 
     /// Runs `request` with `origin` as its task-local origin. If `origin` is set, it is sent with
-    /// every request that the future forwards to the leader. A leader below feature level 8 cannot
-    /// decode such requests.
+    /// every request that the future forwards to the leader.
     pub fn scope<F: Future>(origin: Option<Origin>, request: F) -> impl Future<Output = F::Output> {
         ORIGIN.scope(origin, request)
     }

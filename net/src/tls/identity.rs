@@ -5,8 +5,7 @@
 //! cluster as 32 hex digits. A certificate without such a URI, or with two, has no identity: if one
 //! of several were picked, a client could pass as a node.
 //!
-//! The URI of a restricted client ends with `?` and its [`Scope`]. Older versions of graven, which
-//! do not support restrictions, read that suffix as part of the role and so refuse the certificate.
+//! The URI of a restricted client ends with `?` and its [`Scope`].
 
 use std::fmt;
 

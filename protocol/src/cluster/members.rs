@@ -28,10 +28,8 @@ pub enum MemberChange {
         old: String,
         new: NewMember,
     },
-    /// Changes the addresses of a member, each in the form `HOST:PORT`. This variant is never sent,
-    /// because an older node could not decode it. The client sends
-    /// [`Request::MoveMember`](crate::Request::MoveMember) instead, which an older node refuses
-    /// cleanly.
+    /// Changes the addresses of a member, each in the form `HOST:PORT`. This variant is never sent:
+    /// the client sends [`Request::MoveMember`](crate::Request::MoveMember) instead.
     Move {
         name: String,
         peer_address: String,

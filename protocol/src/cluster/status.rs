@@ -76,9 +76,8 @@ pub struct NodeStatus {
     /// [`Request::Followers`](crate::Request::Followers).
     #[serde(with = "json_only")]
     pub behind: Option<FollowerLag>,
-    /// Status fields added in later versions, by name. JSON shows them like ordinary fields. The
-    /// client fetches them separately, with [`Request::NodeValues`](crate::Request::NodeValues),
-    /// which older nodes do not support.
+    /// Further status fields, by name. JSON shows them like ordinary fields. The client fetches
+    /// them separately, with [`Request::NodeValues`](crate::Request::NodeValues).
     #[serde(skip)]
     pub more: BTreeMap<String, Option<NodeValue>>,
 }
@@ -155,7 +154,7 @@ pub struct DamagedRange {
 }
 
 /// Serde functions for a field that exists only in JSON. The binary encoding skips the field,
-/// because nodes of earlier releases do not know it.
+/// because its layout is fixed.
 mod json_only {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

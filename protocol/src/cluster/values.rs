@@ -1,8 +1,8 @@
 //! Data that a node reports by name: fields of its status, and metrics.
 //!
-//! Nodes and clients of earlier releases cannot decode a report with an additional field. New data
-//! is therefore sent in lists of names and values. A client ignores names that it does not know,
-//! and treats the value of a missing name as unknown.
+//! The binary encoding of a report cannot gain a field. New data is therefore sent in lists of
+//! names and values. A client ignores names that it does not know, and treats the value of a
+//! missing name as unknown.
 
 use serde::{Deserialize, Serialize, Serializer};
 

@@ -93,8 +93,7 @@ pub enum Request {
     SnapshotHolders,
     /// Asks which members have told this node that they stopped permanently, and why.
     Stopped,
-    /// Asks for the node's metrics and the status fields added in later versions, as pairs of name
-    /// and value.
+    /// Asks for the node's metrics and its further status fields, as pairs of name and value.
     NodeValues,
     /// Changes the addresses of a member, each in the form `HOST:PORT`. Leader only. Safe to
     /// repeat.

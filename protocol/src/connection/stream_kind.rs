@@ -35,8 +35,8 @@ pub enum StreamKind {
     Keys = 11,
     /// A call to the program that embeds the node: see [`call`].
     Call = 12,
-    /// One request of the extensible kind that [`operation`] defines, and its reply. Every request
-    /// added since feature level 7 uses this kind of stream.
+    /// One request of the extensible kind that [`operation`] defines, and its reply. New requests
+    /// use this kind of stream.
     Operation = 13,
 }
 

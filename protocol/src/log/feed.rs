@@ -93,7 +93,7 @@ pub enum ItemHead {
         to: u64,
     },
     /// The records `from..to` in the middle of the log were deleted when their streams were
-    /// trimmed. Older clients read this as [`ItemHead::Trimmed`].
+    /// trimmed.
     Gap { from: u64, to: u64 },
     /// A heartbeat: all records before this offset were sent.
     Progress { next_offset: u64 },

@@ -89,8 +89,7 @@ impl Operation for ArchiveNow {
     type Reply = ArchiveProgress;
 }
 
-/// Creates a compacted topic. Refused if the cluster does not support compaction. In contrast,
-/// [`CreateTopic`] with a `cleanup.policy` setting succeeds on such a cluster, without compacting.
+/// Creates a compacted topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateCompacted(pub CreateTopic);
 

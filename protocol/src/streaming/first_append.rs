@@ -44,9 +44,7 @@ impl Operation for CreateForAppend {
     const NAME: &'static str = "streams.create_for_append";
     const ROLE: Role = Role::Append;
     const SEMANTICS: Semantics = Semantics::Idempotent;
-    /// The reply of [`CreateStream`], or a failure with the code `usage`. Such a failure is nested
-    /// in the reply, because an outer `usage` means that the leader is too old to know this
-    /// operation.
+    /// The reply of [`CreateStream`], or a failure with the code `usage`.
     type Reply = Result<(u64, bool), Failure>;
 }
 

@@ -24,7 +24,7 @@ pub enum Keep {
     /// keeps all records.
     UntilRead,
     /// Records are kept for this long, or up to 25 % longer, after every cursor of the stream has
-    /// passed them. Needs feature level 8.
+    /// passed them.
     AfterRead(Duration),
 }
 

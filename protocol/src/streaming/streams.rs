@@ -111,8 +111,8 @@ impl StreamHead {
     }
 
     /// Reads the stream's highest record timestamp, up to and including this append, from the
-    /// header at the start of `meta`. `None` if the append was stored at a feature level below
-    /// [`RECORD_TIME_LEVEL`](crate::record_time::RECORD_TIME_LEVEL), or is not stored yet.
+    /// header at the start of `meta`. `None` if the append was stored without it (below feature
+    /// level 9), or is not stored yet.
     #[inline]
     #[must_use]
     pub fn highest_timestamp(meta: &[u8]) -> Option<i64> {
@@ -121,8 +121,8 @@ impl StreamHead {
     }
 
     /// Stores the stream's highest record timestamp in an encoded header. The timestamp overwrites
-    /// the field `lock`, which only the leader reads. It gets no field of its own, because older
-    /// clients would return the added bytes as record metadata.
+    /// the field `lock`, which only the leader reads. It gets no field of its own, because clients
+    /// would return bytes after the fixed header as record metadata.
     ///
     /// # Panics
     /// If `meta` is shorter than a header.
@@ -135,8 +135,8 @@ impl StreamHead {
     /// Reads the record count of the stream's previous append from the header at the start of
     /// `meta`. The count shows where that append ended, even after its records are deleted.
     ///
-    /// Returns 0 if the leader did not know the count, and `None` if this append was stored at a
-    /// feature level below [`TRIMMED_END_LEVEL`].
+    /// Returns 0 if the leader did not know the count, and `None` if this append was stored without
+    /// it (below feature level 14).
     #[inline]
     #[must_use]
     pub fn previous_count(meta: &[u8]) -> Option<u32> {

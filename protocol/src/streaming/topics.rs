@@ -74,8 +74,7 @@ impl Operation for CreateTopic {
 }
 
 /// Creates a stream or a topic, so that a retry can tell its own first attempt from another
-/// client's request. The reply says whether a request with this nonce has created the stream. Below
-/// [`STAMP_LEVEL`](crate::levels::STAMP_LEVEL) it is refused like an unknown operation.
+/// client's request. The reply says whether a request with this nonce has created the stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CreateOnce {

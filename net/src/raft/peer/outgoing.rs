@@ -509,8 +509,7 @@ async fn send_hello(
 }
 
 /// Resolves a member's address. If a host name has several IP addresses, successive attempts rotate
-/// through them. IPv4 comes first, because nodes configured by an older version listen on IPv4
-/// only.
+/// through them. IPv4 comes first, because a node may be configured to listen on IPv4 only.
 async fn resolve(context: &PeerContext, address: &str, attempt: u32) -> Result<SocketAddr, DialError> {
     let failed = |what: String| DialError::Resolve { address: address.to_owned(), what };
     let found = crate::resolve::lookup(address).await.map_err(|cause| failed(cause.to_string()))?;

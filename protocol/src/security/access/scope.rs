@@ -69,8 +69,7 @@ impl Scope {
     }
 
     /// Whether a prefix or cursor name in this scope ends with the wildcard `*`. A final `*` is
-    /// never literal, even in a credential from before feature level 9 introduced wildcards. The
-    /// versions of that time rejected a final `*`.
+    /// never literal.
     #[must_use]
     pub fn has_wildcard(&self) -> bool {
         self.items().any(|(_, text)| text.ends_with('*'))
