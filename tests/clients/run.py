@@ -181,7 +181,6 @@ def main() -> int:
     parser.add_argument("program", type=Path, help="the graven program")
     parser.add_argument("js", type=Path, help="the directory in which build-js has compiled the JavaScript client")
     parser.add_argument("only", nargs="?", default="", help="run only the checks with this in their name")
-    parser.add_argument("--older", action="store_true", help="the program is below feature level 13")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -197,10 +196,7 @@ def main() -> int:
     with ExitStack() as stack:
         suite = Suite(options, home, stack)
         print(f"GRAVEN_SEED={SEED}")
-        if options.older:
-            suite.together(suite.for_each_client(suite.cluster(1), *SCENARIOS))
-        else:
-            suite.run()
+        suite.run()
     print(f"{len(suite.passed)} passed, {len(suite.failed)} failed, in {time.monotonic() - began:.0f} s")
     if suite.failed:
         print(f"the nodes' files are in {home}")

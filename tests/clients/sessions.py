@@ -1,4 +1,4 @@
-"""Scenarios of sessions, cursors and topics in transactions, which need nodes at feature level 13."""
+"""Scenarios of sessions, cursors and topics in transactions."""
 
 import re
 import time

@@ -239,11 +239,7 @@ export class Stream {
     if (partitions !== undefined) headers["stream-partitions"] = String(partitions);
     if (compact !== undefined) headers["stream-compact"] = String(compact);
 
-    const answer = await this.#nodes.send({ method: "PUT", path, headers, writes: true, signal });
-    if (Object.keys(headers).some((name) => name.startsWith("stream-") && !answer.headers.has(name))) {
-      const message = "the node is too old for `partitions` and `compact`, and has ignored them";
-      throw new GravenError("usage", message, "unknown");
-    }
+    await this.#nodes.send({ method: "PUT", path, headers, writes: true, signal });
   }
 
   /** Appends exactly once, and atomically for each partition. Creates a missing stream. */

@@ -162,7 +162,7 @@ export class CursorReader {
       // With the id, the cursor does not pass other records if a restore has lost the handled ones.
       await this.nodes.send({ ...request, body: id ?? String(offset) });
     } catch (error) {
-      // Nodes up to 0.1.8 take only an offset.
+      // Nodes of 0.1.8 take only an offset.
       if (!hasCode(error, "usage") || id === undefined) throw error;
       await this.nodes.send({ ...request, body: String(offset) });
     }

@@ -7,10 +7,7 @@ import { Attempts, type Nodes, position, type Query } from "./requests.js";
 import { TombstoneCheck } from "./tombstones.js";
 import { isSet, KnownTrims, type Member } from "./trims.js";
 
-/**
- * An idle node sends a comment about every 5 seconds, so a longer silence is a dead connection.
- * Older nodes send fewer, which only costs a reconnection.
- */
+/** An idle node sends a comment about every 5 seconds, so longer silence is a dead connection. */
 const SILENCE_MS = 9000;
 /** A read that does not follow has no comments. Its limit doubles at each timeout, up to this. */
 const SILENCE_MAX_MS = 72_000;
@@ -100,7 +97,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
           }
 
           const item = parseItem(data);
-          // Nodes up to 0.1.8 report the gaps that streams leave in the log.
+          // Nodes of 0.1.8 report the gaps that streams leave in the log.
           if (item.trimmed?.gap) continue;
           if (item.trimmed) {
             if (!trims.isNews(item.trimmed)) continue;

@@ -1,9 +1,9 @@
 /** Locks. The session is opened first, so that a claim can be repeated and keeps its place. */
 
 import { abortable, CLEANUP_MS, within } from "./aborts.js";
-import { GravenError, hasCode } from "./errors.js";
+import { GravenError } from "./errors.js";
 import { Lease, WAIT_MS, waits } from "./leases.js";
-import { checkOptions, duration, type Nodes, type Query, type Request, segment } from "./requests.js";
+import { checkOptions, duration, type Nodes, type Request, segment } from "./requests.js";
 
 /** The leader holds a repeated claim for three seconds, even if the request asks for no wait. */
 const CLAIM_ATTEMPT_MS = 4000;
@@ -106,10 +106,10 @@ class Claim {
   }
 
   async acquire(): Promise<Grant> {
-    for (let isOlderNode = false; ; ) {
+    for (;;) {
       let grant;
       try {
-        grant = await (isOlderNode ? this.#claimAtOlderNode() : this.#claimInSession());
+        grant = await this.#claim();
         // The answer may be old. Only a renewal shows how long the session lasts.
         await abortable(grant.session.lease.renew(), this.#signal);
         return grant;
@@ -117,9 +117,7 @@ class Claim {
         await this.#endSession();
         if (!(error instanceof GravenError)) throw error;
 
-        if (error.code === "usage" && !isOlderNode) {
-          isOlderNode = true;
-        } else if (!(grant || error.code === "session_expired") || performance.now() >= this.#end) {
+        if (!(grant || error.code === "session_expired") || performance.now() >= this.#end) {
           throw new GravenError(error.code, error.message, this.#hasOrphan ? "unknown" : "refused", error.details);
         }
       }
@@ -131,14 +129,16 @@ class Claim {
     this.#session = undefined;
   }
 
-  async #claimInSession(): Promise<Grant> {
+  async #claim(): Promise<Grant> {
     const opening = { method: "POST", path: "/v1/sessions", query: { ttl: duration(this.#ttl) }, signal: this.#signal };
     const asked = performance.now();
-    const session = this.#adopt((await this.nodes.send(opening)).json<Claimed>(["session"]), asked);
+    const opened = (await this.nodes.send(opening)).json<Claimed>(["session"]);
+    const session = new Session(this.nodes, opened.session, this.#ttl, asked);
+    this.#session = session;
 
     let isQueued = false;
     for (const waitMs of waits(this.#end - performance.now())) {
-      const claiming = this.#send({ session: session.number }, waitMs);
+      const claiming = this.#send(session, waitMs);
       const claimed = await (isQueued && waitMs < WAIT_MS ? within(waitMs, claiming) : claiming);
       if (!claimed) break;
       if (claimed.fence !== undefined) return { session, fence: claimed.fence };
@@ -147,27 +147,8 @@ class Claim {
     throw this.#stillHeld();
   }
 
-  /** Lets each request open its own session, which stays unknown if the answer is lost. */
-  async #claimAtOlderNode(): Promise<Grant> {
-    for (const waitMs of waits(this.#end - performance.now())) {
-      const asked = performance.now();
-      try {
-        const claimed = await this.#send({ ttl: duration(this.#ttl) }, waitMs);
-        if (claimed.fence !== undefined) return { session: this.#adopt(claimed, asked), fence: claimed.fence };
-      } catch (error) {
-        this.#hasOrphan ||= error instanceof GravenError && error.outcome === "unknown";
-        if (!hasCode(error, "conflict")) throw error;
-      }
-    }
-    throw this.#stillHeld();
-  }
-
-  #adopt({ session }: Claimed, asked: number): Session {
-    this.#session = new Session(this.nodes, session, this.#ttl, asked);
-    return this.#session;
-  }
-
-  async #send(query: Query, waitMs: number): Promise<Claimed> {
+  async #send(session: Session, waitMs: number): Promise<Claimed> {
+    const query = { session: session.number };
     const request = { method: "POST", path: this.#path, query, writes: true, waitMs, attemptMs: CLAIM_ATTEMPT_MS };
     return (await this.nodes.send({ ...request, signal: this.#signal })).json<Claimed>(["session"]);
   }

@@ -7,14 +7,11 @@
 
 import { GravenError, hasCode } from "./errors.js";
 import { type Answer, Attempts, type Nodes, randomId, type Request } from "./requests.js";
-import { failsEveryRequest } from "./setup.js";
 
 /** A larger body may not fit into the one log entry that a session's request is. */
 export const SESSION_BYTES_MAX = 1 << 20;
 /** The cluster remembers an idempotency key for five minutes. A later retry could store twice. */
 const RETRY_KEY_MAX_MS = 240_000;
-/** After the cluster has refused to open a session, writes use keys for this long. */
-const FALLBACK_MS = 10_000;
 /** A write tries this many sessions. A new one expires only if thousands are opened meanwhile. */
 const SESSIONS_PER_WRITE = 3;
 
@@ -31,7 +28,6 @@ interface Session {
 
 export class Sessions {
   #idle: Session[] = [];
-  #fallbackEnd = 0;
 
   constructor(private readonly nodes: Nodes) {}
 
@@ -41,8 +37,6 @@ export class Sessions {
 
     for (let tried = 0; tried < SESSIONS_PER_WRITE; tried++) {
       const session = this.#idle.pop() ?? (await this.#open(request, deadline));
-      if (!session) return;
-
       const numbered = { ...request, query: { ...request.query, ...session }, timeoutMs: timeLeft(deadline) };
       const attempts = new Attempts(this.nodes, numbered);
       try {
@@ -67,16 +61,9 @@ export class Sessions {
     return { answer: await this.nodes.send({ ...request, headers, timeoutMs }), mayBeRepeated: true };
   }
 
-  async #open({ isWanted }: Request, deadline: number): Promise<Session | undefined> {
-    if (performance.now() < this.#fallbackEnd) return;
-
-    try {
-      const request = { method: "POST", path: "/v1/append-sessions", timeoutMs: timeLeft(deadline), isWanted };
-      return { session: (await this.nodes.send(request)).json<Session>(["session"]).session, sequence: 1 };
-    } catch (error) {
-      if (!(error instanceof GravenError) || error.isTemporary || failsEveryRequest(error)) throw error;
-      this.#fallbackEnd = performance.now() + FALLBACK_MS;
-    }
+  async #open({ isWanted }: Request, deadline: number): Promise<Session> {
+    const request = { method: "POST", path: "/v1/append-sessions", timeoutMs: timeLeft(deadline), isWanted };
+    return { session: (await this.nodes.send(request)).json<Session>(["session"]).session, sequence: 1 };
   }
 }
 

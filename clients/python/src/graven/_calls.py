@@ -69,11 +69,7 @@ async def create(
     if compact is not None:
         headers["stream-compact"] = str(compact).lower()
 
-    def check(response: Response) -> None:
-        if any(name not in response.headers for name in headers if name.startswith("stream-")):
-            raise Error("usage", "the node is too old for `partitions` and `compact`, and has ignored them", "unknown")
-
-    return await self._core.send(Request("PUT", path, {}, check, headers=headers, writes=True))
+    return await self._core.send(Request("PUT", path, {}, lambda _: None, headers=headers, writes=True))
 
 
 def read(

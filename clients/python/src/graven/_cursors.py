@@ -202,7 +202,7 @@ class CursorReader(Reader[Record]):
             # With the id, the cursor does not pass other records if a restore has lost the handled ones.
             await put(progress.record_id or progress.offset)
         except Error as error:
-            # Nodes up to 0.1.8 take only an offset.
+            # Nodes of 0.1.8 take only an offset.
             if error.code != "usage" or not progress.record_id:
                 raise
             await put(progress.offset)

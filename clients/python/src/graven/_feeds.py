@@ -11,8 +11,7 @@ from ._results import Error, Json
 from ._tombstones import TombstoneCheck
 from ._trims import KnownTrims, is_set
 
-# An idle node sends a comment about every 5 seconds, so a longer silence means that the connection is dead. Older nodes
-# send fewer, which only costs a reconnection.
+# An idle node sends a comment about every 5 seconds, so a longer silence means that the connection is dead.
 SILENCE_S = 9.0
 # A read that does not follow has no comments, and may be slow. Its limit doubles after each timeout, up to this.
 SILENCE_MAX_S = 72.0
@@ -127,7 +126,7 @@ class Feed(Generic[T]):
             return
 
         trimmed = line["trimmed"]
-        # Nodes up to 0.1.8 report the gaps that streams leave in the log.
+        # Nodes of 0.1.8 report the gaps that streams leave in the log.
         if trimmed.get("gap") or not self.trims.is_news(trimmed):
             return
 

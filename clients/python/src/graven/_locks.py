@@ -72,18 +72,15 @@ class Claim:
         self._has_orphan = False
 
     async def acquire(self) -> LockSession:
-        claim = self._claim_in_session
         while True:
             try:
-                session = await claim()
+                session = await self._claim()
                 # The answer may be old. Only a renewal shows how long the session lasts.
                 await session.lease.renew(self._transport)
             except Error as error:
                 was_granted = self._session is not None and self._session.fence is not None
                 await self._end_session()
-                if error.code == "usage" and claim == self._claim_in_session:
-                    claim = self._claim_at_older_node
-                elif not (was_granted or error.code == "session_expired") or time.monotonic() >= self._end:
+                if not (was_granted or error.code == "session_expired") or time.monotonic() >= self._end:
                     outcome: Outcome = "unknown" if self._has_orphan else "refused"
                     raise Error(error.code, error.message, outcome, error.details) from None
             except BaseException:
@@ -97,14 +94,14 @@ class Claim:
             self._has_orphan = True
         self._session = None
 
-    async def _claim_in_session(self) -> LockSession:
+    async def _claim(self) -> LockSession:
         query = {"ttl": duration_text(self._ttl)}
         opening = Request("POST", "/v1/sessions", query, lambda response: int(response.json()["session"]))
         asked = time.monotonic()
         session = self._session = LockSession(self._transport, await self._transport.send(opening), self._ttl, asked)
 
         for number, wait_s in enumerate(waits(self._end)):
-            request = self._request({"session": session.number}, wait_s)
+            request = self._request(session, wait_s)
             if number == 0 or wait_s == WAIT_S:
                 answer = await self._transport.send(request)
             else:
@@ -124,27 +121,11 @@ class Claim:
         finally:
             job.cancel()
 
-    async def _claim_at_older_node(self) -> LockSession:
-        """Lets each request open its own session, which stays unknown if the answer is lost."""
-        for wait_s in waits(self._end):
-            asked = time.monotonic()
-            try:
-                answer = await self._transport.send(self._request({"ttl": duration_text(self._ttl)}, wait_s))
-            except Error as error:
-                self._has_orphan |= error.outcome == "unknown"
-                if error.code != "conflict":
-                    raise
-            else:
-                self._session = LockSession(self._transport, answer["session"], self._ttl, asked)
-                self._session.fence = answer["fence"]
-                return self._session
-        raise self._still_held()
-
-    def _request(self, query: Json, wait_s: float) -> Request[Json]:
+    def _request(self, session: LockSession, wait_s: float) -> Request[Json]:
         return Request(
             "POST",
             self._path,
-            query,
+            {"session": session.number},
             lambda response: dict(response.json()),
             writes=True,
             wait_s=wait_s,

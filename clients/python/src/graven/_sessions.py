@@ -4,21 +4,19 @@ The cluster recognises a retry by its sequence number alone. So a session carrie
 the pool only if no attempt with its next number can still arrive.
 """
 
+import contextlib
 import time
 import uuid
 from dataclasses import dataclass, replace
 
 from ._requests import Attempts, Request
 from ._results import Error, Json
-from ._setup import fails_every_request
 from ._transport import Transport
 
 # A larger body may not fit into the one log entry that a session's request is.
 SESSION_BYTES_MAX = 1 << 20
 # The cluster remembers an idempotency key for five minutes. A later retry could store the write again.
 RETRY_KEY_MAX_S = 240.0
-# After the cluster has refused to open a session, writes use keys for this long.
-FALLBACK_S = 10.0
 # A write tries at most this many sessions. A new one expires only if thousands are opened meanwhile.
 SESSIONS_PER_WRITE = 3
 
@@ -40,7 +38,6 @@ class Sessions:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._idle: list[_Session] = []
-        self._fallback_end = 0.0
 
     async def send(self, request: Request[Json], deadline: float) -> Stored | None:
         """Sends a write in a session. Returns None, without having stored it, if it needs a key."""
@@ -49,9 +46,6 @@ class Sessions:
 
         for _ in range(SESSIONS_PER_WRITE):
             session = await self._take(request, deadline)
-            if not session:
-                break
-
             query = {**request.query, "session": session.name, "sequence": session.next_sequence}
             numbered = replace(request, query=query, timeout_s=time_left(deadline))
             attempts = Attempts(self._transport.nodes, numbered)
@@ -76,23 +70,12 @@ class Sessions:
         timeout_s = min(time_left(deadline), RETRY_KEY_MAX_S)
         return await self._transport.send(replace(request, headers=headers, timeout_s=timeout_s))
 
-    async def _take(self, write: Request[Json], deadline: float) -> _Session | None:
-        try:
+    async def _take(self, write: Request[Json], deadline: float) -> _Session:
+        with contextlib.suppress(IndexError):
             return self._idle.pop()
-        except IndexError:
-            if time.monotonic() < self._fallback_end:
-                return None
 
         request = Request("POST", "/v1/append-sessions", {}, lambda response: _Session(response.json()["session"]))
-        try:
-            return await self._transport.send(
-                replace(request, timeout_s=time_left(deadline), is_wanted=write.is_wanted)
-            )
-        except Error as error:
-            if error.is_temporary or fails_every_request(error):
-                raise
-            self._fallback_end = time.monotonic() + FALLBACK_S
-            return None
+        return await self._transport.send(replace(request, timeout_s=time_left(deadline), is_wanted=write.is_wanted))
 
 
 def time_left(deadline: float) -> float:
