@@ -1,4 +1,4 @@
-"""Compares two versions of an API in rustdoc's JSON, including the types that cargo-semver-checks ignores.
+"""Compares two versions of an API in rustdoc's JSON.
 
 The comparison starts at the documented items of the stable crates. It follows re-exports and every type in a
 signature, also into internal crates. Types are paired by their place in a signature, so they may move or be renamed.
@@ -15,6 +15,8 @@ from typing import Any
 IGNORED_TRAITS = {"Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin"}
 # Parts of an item that a caller's program does not depend on.
 IGNORED_KEYS = {"has_body", "const", "value", "expr", "is_const"}
+# Parts of a type or a trait, other than its members, that a program depends on.
+DECLARATION_KEYS = ("generics", "bounds", "is_unsafe", "is_dyn_compatible")
 
 
 class Api:
@@ -51,6 +53,9 @@ class Item:
 
     def has(self, attribute: str) -> bool:
         return attribute in str(self.json["attrs"])
+
+    def is_const_function(self) -> bool:
+        return self.kind == "function" and bool(self.inner["header"]["is_const"])
 
     def is_public(self) -> bool:
         return self.json["visibility"] in ("public", "default")
@@ -142,13 +147,21 @@ class Comparison:
         if old.kind not in ("module", "struct", "enum", "variant", "trait"):
             if not self.is_same(path, old, new, old.inner, new.inner):
                 self.breaks.append(f"{path} has another signature")
+            if old.is_const_function() and not new.is_const_function():
+                self.breaks.append(f"{path} is not const")
             return
 
+        if not all(self.is_same(path, old, new, old.inner.get(key), new.inner.get(key)) for key in DECLARATION_KEYS):
+            self.breaks.append(f"{path} has other parameters or bounds")
         if old.is_exhaustive() and (not new.is_exhaustive() or len(new.parts()) > len(old.parts())):
             self.breaks.append(f"{path} has more fields, variants or required items")
+
         members = new.members(documented=False)
+        documented = new.members(documented=True)
         for name, member in old.members(documented=True).items():
-            if name not in members or not self.pair(f"{path}::{name}", member, members[name]):
+            if name in members and name not in documented:
+                self.breaks.append(f"{path}::{name} is hidden")
+            elif name not in members or not self.pair(f"{path}::{name}", member, members[name]):
                 self.breaks.append(f"{path}::{name} is gone")
 
     def is_same(self, path: str, old: Item, new: Item, before: Any, after: Any) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from run import ROOT, check_out, releases
+from run import ROOT, check_out, last_release
 
 # The tests that never run, each with its reason. A name is that of a check in the release's run.py, without the
 # client's prefix, or that of a function that a script calls on a line of its own or marks with `@check`.
@@ -76,7 +76,7 @@ def select_checks(runner: Any) -> None:
 
 
 def main() -> int:
-    release = releases()[0]
+    release = last_release()
     print(f"{release}: its tests of the clients, against today's clients")
     for name, reason in LEFT_OUT.items():
         print(f"left out: {name}: {reason}")

@@ -1,4 +1,4 @@
-"""Checks that programs for earlier releases still compile. See "Compatibility" in tests/README.md."""
+"""Compares the breaks since the last release with breaks.txt. See "Compatibility" in tests/README.md."""
 
 import argparse
 import json
@@ -7,25 +7,29 @@ import re
 import shutil
 import subprocess
 import sys
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from api import Api, Comparison
 
 ROOT = Path(__file__).resolve().parents[2]
+BREAKS = Path(__file__).with_name("breaks.txt")
 STABLE = ("graven", "graven_frame", "graven_wal", "graven_snapshot", "graven_raft", "graven_net")
 INTERNAL = ("graven_protocol", "graven_replica", "graven_node")
 RUSTDOC = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items --cap-lints=allow"
+# Follows the path of an example in a break. All other breaks come from the comparison of the API.
+DOES_NOT_COMPILE = " does not compile"
 
 
-def releases() -> list[str]:
-    """The commits that the changelog names, the newest first."""
+def last_release() -> str:
+    """The first commit that the changelog names."""
     sections = re.findall(r"(?m)^## (.+)\n+(?:Commit `(\w+)`)?", (ROOT / "CHANGELOG.md").read_text())
 
     # The first section is unreleased, or the release in preparation, which cannot name its own commit.
     for version, commit in sections[1:]:
         if not commit:
             sys.exit(f"CHANGELOG.md: the section {version} must begin with: Commit `HASH`.")
-    return [commit for _, commit in sections if commit]
+    return next(str(commit) for _, commit in sections if commit)
 
 
 def check_out(commit: str, home: Path) -> Path:
@@ -53,18 +57,17 @@ def describe(tree: Path, target: Path, into: Path) -> None:
         shutil.move(file, into / file.name)
 
 
-def keeps_api(old: Path, new: Path) -> bool:
+def api_breaks(tree: Path, target: Path) -> list[str]:
+    """The differences between the API of the release in `tree` and today's."""
+    old = tree.parent / "api-old"
+    new = tree.parent / "api-new"
+    describe(tree, tree.parent / "target", old)
+    describe(ROOT, target, new)
+
     comparison = Comparison()
     comparison.run(Api(old), Api(new), STABLE)
-    print(*comparison.breaks, f"{len(comparison.partners)} items, {len(comparison.breaks)} breaks", sep="\n")
-    return not comparison.breaks
-
-
-def passes_semver_checks(old: Path, new: Path) -> bool:
-    command = ["cargo", "semver-checks", "--release-type=minor"]
-    files = [(f"--baseline-rustdoc={old}/{crate}.json", f"--current-rustdoc={new}/{crate}.json") for crate in STABLE]
-    statuses = [subprocess.call([*command, *pair]) for pair in files]
-    return not any(statuses)
+    print(f"{tree.name}: {len(comparison.partners)} items compared")
+    return comparison.breaks
 
 
 def libraries(target: Path) -> list[str]:
@@ -81,33 +84,56 @@ def libraries(target: Path) -> list[str]:
     return [f"-Ldependency={target}/debug/deps", *(f"--extern={name}={file}" for name, file in files.items())]
 
 
-def examples_compile(tree: Path, options: list[str]) -> bool:
+def example_breaks(tree: Path, options: list[str]) -> list[str]:
+    """The examples of the release in `tree` that do not compile against today's crates."""
     examples = [*tree.glob("*/examples/*.rs"), *tree.glob("*/examples/*/main.rs")]
+    if not examples:
+        sys.exit(f"{tree} has no examples")
+
     command = ["rustc", "--edition=2024", "--emit=metadata", "--cap-lints=allow", f"--out-dir={tree}", *options]
     failed = [example for example in examples if subprocess.call([*command, example])]
     print(f"{tree.name}: {len(examples) - len(failed)} of {len(examples)} examples compile")
-    return bool(examples) and not failed
+    return [f"{example.relative_to(tree)}{DOES_NOT_COMPILE}" for example in failed]
+
+
+def intended_breaks() -> list[str]:
+    """The patterns in breaks.txt."""
+    patterns = []
+    for group in BREAKS.read_text().strip().split("\n\n"):
+        lines = group.strip().splitlines()
+        if lines and not lines[0].startswith("#"):
+            sys.exit(f"{BREAKS.name}: the group of `{lines[0]}` must begin with a comment that gives its reason")
+        patterns += [line for line in lines if not line.startswith("#")]
+    return patterns
+
+
+def mismatches(breaks: list[str], patterns: list[str]) -> list[str]:
+    """One message for each break that no pattern matches, and for each pattern that matches no break."""
+    unlisted = [found for found in breaks if not any(fnmatchcase(found, pattern) for pattern in patterns)]
+    unused = [pattern for pattern in patterns if not any(fnmatchcase(found, pattern) for found in breaks)]
+
+    messages = [f"{BREAKS.name} lacks this break: {found}" for found in unlisted]
+    return messages + [f"no break matches this line of {BREAKS.name}: {pattern}" for pattern in unused]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("target", type=Path, help="cargo's target directory")
-    parser.add_argument("--api", action="store_true", help="also compare the API; needs cargo-semver-checks")
+    parser.add_argument("--api", action="store_true", help="also compare the API")
     options = parser.parse_args()
     target = options.target.resolve()
-    home = target / "releases"
+    patterns = intended_breaks()
 
-    trees = [check_out(commit, home) for commit in releases()]
-    externs = libraries(target)
-    results = [examples_compile(tree, externs) for tree in trees]
-
+    tree = check_out(last_release(), target / "releases")
+    breaks = example_breaks(tree, libraries(target))
     if options.api:
-        old = home / "api-old"
-        new = home / "api-new"
-        describe(trees[0], home / "target", old)
-        describe(ROOT, target, new)
-        results += [keeps_api(old, new), passes_semver_checks(old, new)]
-    return int(not all(results))
+        breaks += api_breaks(tree, target)
+    else:
+        patterns = [pattern for pattern in patterns if pattern.endswith(DOES_NOT_COMPILE)]
+
+    problems = mismatches(breaks, patterns)
+    print(*problems, f"{len(breaks)} breaks, {len(problems)} differences from {BREAKS.name}", sep="\n")
+    return int(bool(problems))
 
 
 if __name__ == "__main__":
