@@ -146,14 +146,12 @@ groups:
             1 of 100 syncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer. Each append waits for a sync.
             See what else uses the disk, and measure it with `graven bench fsync --dir DIR`: "Hanging disk" in docs/operate/operations.md.
 
-      # The last quarter of a lifetime, at most 30 days. The part after `or` is for nodes before 0.1.5.
+      # The last quarter of a lifetime, at most 30 days.
       - alert: GravenCertificateEndsSoon
         expr: |
           graven_chain_expiry_timestamp_seconds - time()
             < clamp_max(graven_chain_lifetime_seconds / 4, 30 * 86400)
             >= clamp_max(graven_chain_lifetime_seconds / 10, 3 * 86400)
-          or (graven_certificate_expiry_timestamp_seconds - time() < 30 * 86400 >= 3 * 86400
-            unless on (job, instance) graven_chain_lifetime_seconds)
         labels:
           severity: warning
         annotations:
@@ -166,8 +164,6 @@ groups:
       - alert: GravenCertificateEnds
         expr: |
           graven_chain_expiry_timestamp_seconds - time() < clamp_max(graven_chain_lifetime_seconds / 10, 3 * 86400)
-          or (graven_certificate_expiry_timestamp_seconds - time() < 3 * 86400
-            unless on (job, instance) graven_chain_lifetime_seconds)
         labels:
           severity: critical
         annotations:

@@ -26,7 +26,8 @@ tests:
       - { series: 'graven_disk_wal_fsync_duration_seconds_bucket{job="graven",instance="n1",le="0.032768"}', values: "0+1000x360" }
       - { series: 'graven_disk_wal_fsync_duration_seconds_bucket{job="graven",instance="n1",le="+Inf"}', values: "0+1000x360" }
       - { series: 'graven_disk_wal_fsync_duration_seconds_count{job="graven",instance="n1"}', values: "0+1000x360" }
-      - { series: 'graven_certificate_expiry_timestamp_seconds{job="graven",instance="n1"}', values: "2764800x360" } # 32 days
+      - { series: 'graven_chain_expiry_timestamp_seconds{job="graven",instance="n1",certificate="node"}', values: "2764800x360" } # 32 days
+      - { series: 'graven_chain_lifetime_seconds{job="graven",instance="n1",certificate="node"}', values: "63072000x360" }
       # Idle, then one append after the other, then a burst that is made up for within minutes.
       - { series: 'graven_follower_lag_entries{job="graven",instance="n2",To="n1"}', values: "0x120 1x120 0+1000x12 12000-1000x12 0x90" }
       - { series: 'graven_log_damaged{job="graven",instance="n1"}', values: "0x360" }
@@ -192,9 +193,12 @@ tests:
   - name: certificates end in 29 days, in 2 days, and an hour ago
     interval: 1m
     input_series:
-      - { series: 'graven_certificate_expiry_timestamp_seconds{job="graven",instance="n1"}', values: "2505600x120" }
-      - { series: 'graven_certificate_expiry_timestamp_seconds{job="graven",instance="n2"}', values: "172800x120" }
-      - { series: 'graven_certificate_expiry_timestamp_seconds{job="graven",instance="n3"}', values: "1800x120" }
+      - { series: 'graven_chain_expiry_timestamp_seconds{job="graven",instance="n1",certificate="node"}', values: "2505600x120" }
+      - { series: 'graven_chain_lifetime_seconds{job="graven",instance="n1",certificate="node"}', values: "63072000x120" }
+      - { series: 'graven_chain_expiry_timestamp_seconds{job="graven",instance="n2",certificate="node"}', values: "172800x120" }
+      - { series: 'graven_chain_lifetime_seconds{job="graven",instance="n2",certificate="node"}', values: "63072000x120" }
+      - { series: 'graven_chain_expiry_timestamp_seconds{job="graven",instance="n3",certificate="node"}', values: "1800x120" }
+      - { series: 'graven_chain_lifetime_seconds{job="graven",instance="n3",certificate="node"}', values: "63072000x120" }
     promql_expr_test:
       - expr: *firing
         eval_time: 90m
@@ -206,7 +210,6 @@ tests:
   - name: certificates of a day have 20, 4 and 2 hours left
     interval: 1m
     input_series:
-      - { series: 'graven_certificate_expiry_timestamp_seconds{job="graven",instance="n1"}', values: "77400x120" }
       - { series: 'graven_chain_expiry_timestamp_seconds{job="graven",instance="n1",certificate="node"}', values: "77400x120" }
       - { series: 'graven_chain_lifetime_seconds{job="graven",instance="n1",certificate="node"}', values: "86400x120" }
       - { series: 'graven_chain_expiry_timestamp_seconds{job="graven",instance="n2",certificate="node intermediate 1"}', values: "19800x120" }
