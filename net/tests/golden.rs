@@ -20,7 +20,7 @@ use graven_net::{
         feed::{ITEM_BYTES, ItemHead, Start, SubscribeRequest},
         keys::{KeyRange, KeyReply, KeyRequest},
         locks::{LockClaim, LockHolder, LockKind, LockName},
-        snapshot::{
+        snapshots::{
             BLOCK_BYTES, BlockHead, GetAnswer, GetRequest, PutAnswer, PutRequest, SnapshotEntry, SnapshotInfo,
             SnapshotState, chunk_head, end_block, message_block,
         },

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use super::operation::{Operation, Semantics};
 use super::{Failure, LeaderView, MAX_REQUEST_BYTES};
 use crate::access::Role;
-pub use crate::levels::KEYS_LEVEL;
 use crate::wire;
 
 /// Maximum size of a value in the key-value store.

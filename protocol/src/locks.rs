@@ -5,8 +5,6 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::levels::LOCKS_LEVEL;
-
 /// Flag in an append's `fence` field. If it is set, the other bits are the fencing token of a lock,
 /// and the append is refused unless that lock is still held.
 pub const LOCK_BIT: u64 = 1 << 63;

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
 use crate::keys::Change;
-pub use crate::levels::TRANSACTIONS_LEVEL;
 use crate::operation::{OPERATION_BYTES_MAX, Operation, Semantics};
 use crate::record_meta::{put_bytes, take_bytes};
 use crate::scheduled::{Due, Placement};

@@ -7,7 +7,6 @@
 //! after its election. Otherwise a clock that is an hour ahead would make everything that depends
 //! on the log's time expire early.
 
-use graven_protocol::levels::NAMES_LEVEL;
 use graven_raft::{Membership, NodeId, quorum};
 
 use crate::context::Context;
@@ -39,11 +38,6 @@ fn clock_of(ctx: &Context, reports: &FollowerReports, now: Now, node: NodeId, wi
 /// `None` until this leader has received enough clocks. Until then, entries repeat the previous
 /// timestamp, and requests that need a correct timestamp have to wait.
 pub(crate) fn cluster_time(ctx: &Context, reports: &FollowerReports, now: Now) -> Option<u64> {
-    if ctx.feature_level() < NAMES_LEVEL {
-        // This cluster's feature level is too low for followers to report their clocks, so use the
-        // leader's clock.
-        return Some(now.wall_ms);
-    }
     // Accept clock reports of any age. The time elapsed since a report is measured with the
     // monotonic clock, which runs at the same speed on all nodes.
     majority_time(ctx.core.membership(), |node| clock_of(ctx, reports, now, node, u64::MAX))

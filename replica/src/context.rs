@@ -42,6 +42,8 @@ pub(crate) struct Context {
     /// serves no requests, because it would reissue fencing tokens and ids from the lost end of the
     /// log. Cleared once the entries that record the restore are committed and readable here.
     pub(crate) cold_copy: Option<ColdCopy>,
+    /// The lowest feature level at which this node serves.
+    pub(crate) level_floor: u32,
     /// Whether the log records a state machine, but this node knows of none that runs.
     pub(crate) awaits_machine: bool,
     pub(crate) effects: VecDeque<Effect>,
@@ -89,10 +91,9 @@ impl Context {
         self.members.newest().map_or(1, |members| members.feature_level)
     }
 
-    /// The error for a request that needs the feature level `needed`; `None` if the cluster's
-    /// feature level is high enough.
-    pub(crate) fn below_level(&self, needed: u32) -> Option<Rejection> {
-        (self.feature_level() < needed).then_some(Rejection::Level { needed })
+    /// Whether the stored feature level is so low that a leader must raise it before it serves.
+    pub(crate) fn is_below_floor(&self) -> bool {
+        self.feature_level() < self.level_floor
     }
 
     /// Whether an entry of the current term is committed and durable on this node. Only then does a
@@ -131,13 +132,19 @@ impl Context {
     }
 
     /// The rejection for a request that only the leader may handle; `None` if this node leads and
-    /// may serve. It may not serve while `diverged` or `cold_copy` is set.
+    /// may serve. It may not serve while `diverged` is set, or while it is [not
+    /// ready](Context::is_unready).
     pub(crate) fn not_serving(&self) -> Option<Rejection> {
         if !self.leads() || self.diverged {
             return Some(self.not_leader());
         }
-        // Use `Transferring`, because clients of all versions retry after that rejection.
-        self.cold_copy.map(|_| Rejection::Transferring)
+        // Use `Transferring`, because clients retry after that rejection.
+        self.is_unready().then_some(Rejection::Transferring)
+    }
+
+    /// Whether a leader must first log a new history or a higher feature level.
+    pub(crate) fn is_unready(&self) -> bool {
+        self.cold_copy.is_some() || self.is_below_floor()
     }
 
     /// The error with which an append must be refused because this node is not the leader or lacks

@@ -334,11 +334,6 @@ pub enum Rejection {
     /// Refused: no snapshot has the requested name, even when uncommitted log entries are taken
     /// into account.
     NoSuchSnapshot,
-    /// Refused: the cluster's feature level is too low for the request.
-    Level {
-        /// The lowest feature level that supports the request.
-        needed: u32,
-    },
     /// Refused: the append's fencing token is too low, because a newer writer has taken over.
     Fenced {
         /// The lowest fencing token that is accepted now.

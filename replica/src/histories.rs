@@ -13,11 +13,12 @@ mod cold_copy;
 use graven_frame::{Frame, Kind};
 
 use crate::Replica;
+use graven_protocol::levels::stored::HISTORIES_LEVEL;
+
 use crate::codec::Fields;
 use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::membership::{Members, voids_sessions};
 use crate::tables::table::Table;
-pub use graven_protocol::levels::HISTORIES_LEVEL;
 
 pub use self::cold_copy::ColdCopy;
 

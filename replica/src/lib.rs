@@ -65,7 +65,6 @@ pub use disk::restored::{DurableCheckpoint, LostEnd, Restored, StatesKept};
 pub use effect::{
     Alarm, Answer, Compare, DiskJob, Effect, Fetch, FileOp, Load, NotApplied, Now, Rejection, RequestId, Standing, View,
 };
-pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 pub use leadership::Placement;
 pub use offsets::{LogOffset, LogPosition, StreamOffset};
 pub use replica::{RING_BYTES, Replica};

@@ -43,7 +43,7 @@ impl Replica {
 
         // Commands come before appends, which could otherwise keep the window full.
         let mut proposed = self.propose_outage_entries(now, time_ms);
-        if self.takes_commands() {
+        if self.takes_commands() && !self.ctx.is_below_floor() {
             proposed += self.propose_commands(now, time_ms, |_| true);
         }
 

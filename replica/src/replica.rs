@@ -31,7 +31,7 @@ use crate::features::list::{FeatureState, Tables};
 use crate::leadership::{Cause, Policy};
 use crate::log_view::{LogView, Mark};
 use crate::membership::change_members::{MembershipChange, member_entry, not_changed};
-use crate::membership::feature_level::FeatureLevels;
+use crate::membership::feature_level::{FeatureLevels, raised_to_floor};
 use crate::membership::inventory::Inventory;
 use crate::membership::leader_transfer::LeaderTransfers;
 use crate::operator_log::OperatorLog;
@@ -566,6 +566,11 @@ impl Replica {
         membership: Option<graven_raft::Membership>,
     ) -> Result<Index, ProposeError> {
         let header = frame.header();
+        debug_assert!(
+            !self.ctx.is_below_floor() || header.kind == Kind::Membership || Tables::is_about_time(&frame),
+            "an entry below the lowest feature level: {header:?}"
+        );
+
         let index = Index(header.index);
         let id = self.ctx.core.propose(now.tick, entry_meta(header.kind, frame.encoded_len(), membership))?;
         assert_eq!(id.index.0, header.index, "the core's log and the replica's differ");
@@ -587,6 +592,11 @@ impl Replica {
                 self.members_changed(index, request);
             }
             return true;
+        }
+
+        if self.ctx.is_below_floor() {
+            let members = raised_to_floor(&self.ctx).filter(|_| self.is_migrated());
+            return members.is_some_and(|members| self.propose_members(now, &members).is_ok());
         }
 
         if self.ctx.cold_copy.is_some() && self.maybe_begin_history(now) {

@@ -5,8 +5,6 @@
 //! [`Context::hold`](crate::context::Context::hold).
 
 use graven_frame::{Group, GroupHeader, Kind};
-use graven_protocol::levels::{FENCE_LEVEL, IDEMPOTENCY_KEYS_LEVEL, SCOPES_LEVEL, SHARES_LEVEL};
-use graven_protocol::record_meta::check_large_meta;
 use graven_raft::{Index, NodeId};
 
 use crate::append::idempotency_keys::has_key;
@@ -18,12 +16,11 @@ use crate::commands::queue::Command;
 use crate::context::ControlEntry;
 use crate::disk::upload_pin::UploadPin;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::features::list::Tables;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::membership::inventory::{Inventory, OnLoss};
 use crate::replica::Replica;
-use crate::shares::{Owner, Submitter};
+use crate::shares::Submitter;
 
 impl Replica {
     /// Queues an append from the embedding program; see [`Replica::append_of`].
@@ -45,17 +42,6 @@ impl Replica {
 
         if header.count == 0 || header.session.is_some() != header.sequence.is_some() {
             return self.ctx.answer(request, Err(Rejection::Malformed));
-        }
-        if has_key(header) && self.ctx.feature_level() < IDEMPOTENCY_KEYS_LEVEL {
-            return self.ctx.answer(request, Err(Rejection::Level { needed: IDEMPOTENCY_KEYS_LEVEL }));
-        }
-        if let Some(needed) = Tables::missing_level(&group, self.ctx.feature_level()) {
-            return self.ctx.answer(request, Err(Rejection::Level { needed }));
-        }
-        if group.has_large_meta()
-            && let Err(failure) = check_large_meta(self.ctx.feature_level())
-        {
-            return self.ctx.answer(request, Err(failure.into()));
         }
 
         self.proposals.push(client, Proposal::Append(request, group));
@@ -90,7 +76,7 @@ impl Replica {
     /// Requests a new session whose id contains `tag`. The tag identifies the client, for access
     /// checks and for its share of the session table.
     pub fn open_tagged_session(&mut self, now: Now, request: RequestId, tag: u32) {
-        if let Some(rejection) = self.ctx.refusal().or_else(|| self.ctx.below_level(SCOPES_LEVEL).filter(|_| tag > 0)) {
+        if let Some(rejection) = self.ctx.refusal() {
             return self.ctx.answer(request, Err(rejection));
         }
         // All requests to open a session are queued as client 0 in the fair queue, so that a client
@@ -113,7 +99,7 @@ impl Replica {
     }
 
     fn read(&mut self, now: Now, request: RequestId, wait: ReadWait) {
-        if self.ctx.cold_copy.is_some() {
+        if self.ctx.is_unready() {
             return self.ctx.answer(request, Err(Rejection::ReadFailed));
         }
 
@@ -214,7 +200,7 @@ impl Replica {
     /// Requests to set the fence, the lowest fencing token that an append may carry. The new value
     /// may be lower than the old value. The request is answered when the change is committed.
     pub fn set_fence(&mut self, now: Now, request: RequestId, fence: u64) {
-        if let Some(rejection) = self.ctx.refusal().or_else(|| self.ctx.below_level(FENCE_LEVEL)) {
+        if let Some(rejection) = self.ctx.refusal() {
             return self.ctx.answer(request, Err(rejection));
         }
 
@@ -233,18 +219,13 @@ impl Replica {
     /// Submits a client's command for a replicated table; see [`crate::commands`]. The request is
     /// answered when the command is committed.
     pub fn submit<C: Command>(&mut self, now: Now, request: RequestId, by: impl Into<Submitter>, command: C) {
-        let mut by = by.into();
-        if self.ctx.feature_level() < SHARES_LEVEL {
-            by.owner = Owner::default();
-        }
-
-        match self.enqueue(now, request, by, command) {
+        match self.enqueue(now, request, by.into(), command) {
             Err(rejection) => self.ctx.answer(request, Err(rejection)),
             Ok(()) => self.settle(now),
         }
     }
 
-    /// Queues `command`, if leadership, feature level and disk space allow it.
+    /// Queues `command`, if leadership and disk space allow it.
     fn enqueue<C: Command>(
         &mut self,
         now: Now,
@@ -253,7 +234,7 @@ impl Replica {
         command: C,
     ) -> Result<(), Rejection> {
         let refusal = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !command.frees_space());
-        if let Some(rejection) = refusal.or_else(|| self.ctx.below_level(command.level())) {
+        if let Some(rejection) = refusal {
             return Err(rejection);
         }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use graven_protocol::levels::MIN_LEVEL;
 use graven_raft::{Core, Index, NodeId, Tick};
 
 use crate::append::sessions::{Placed, SessionsFootprint};
@@ -126,9 +127,11 @@ impl Replica {
     }
 
     /// Sets the highest feature level that this node claims to support. The default is the highest
-    /// level that this software implements.
+    /// level that this software implements. Tests claim a level below [`MIN_LEVEL`] to make a log
+    /// that has such a level.
     pub fn knows_level(&mut self, known: u32) {
         self.feature_levels.known = known;
+        self.ctx.level_floor = known.min(MIN_LEVEL);
     }
 
     /// Detects that the cluster uses features that this software lacks, in which case the node must

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind};
+use graven_protocol::levels::MIN_LEVEL;
 use graven_raft::{Message, NodeId, Tick};
 use graven_wal::sim::SimDisk;
 use graven_wal::{Identity, Options, PrepareState, Wal};
@@ -53,8 +54,8 @@ impl TestNode {
         TestNode::start_at_level(disk, nodes, now, NEWEST_LEVEL)
     }
 
-    /// Like [`TestNode::start`], but simulates older software whose highest supported feature level
-    /// is `feature_level`.
+    /// Like [`TestNode::start`], but the cluster stays at `feature_level`. A restart raises a level
+    /// below [`MIN_LEVEL`].
     pub(crate) fn start_at_level(disk: &SimDisk, nodes: u64, now: Now, feature_level: u32) -> TestNode {
         let member = |id| Member {
             id,
@@ -71,7 +72,10 @@ impl TestNode {
         let first = Frame::seal(spec, Chain::START, body, crc);
         let identity = Identity { cluster: 7, node: 1, incarnation: 1 };
         Wal::create(disk.clone(), identity, options(), &[first]).expect("new");
-        TestNode::open(disk, now)
+
+        let mut node = TestNode::open_with_floor(disk, now, feature_level);
+        node.settle();
+        node
     }
 
     /// Starts the node from `disk` and makes it the leader.
@@ -83,6 +87,10 @@ impl TestNode {
 
     /// Like [`TestNode::open`], but returns before the new leader's first entries are written.
     pub(crate) fn open_without_writes(disk: &SimDisk, now: Now) -> TestNode {
+        TestNode::open_with_floor(disk, now, MIN_LEVEL)
+    }
+
+    fn open_with_floor(disk: &SimDisk, now: Now, floor: u32) -> TestNode {
         let (wal, recovered) = Wal::open(disk.clone(), options()).expect("opens");
         let (restored, _) = restore::restore(disk, &recovered, &wal.reader()).expect("a whole log");
 
@@ -101,7 +109,7 @@ impl TestNode {
         let frames = (restored.next_index().0..=recovered.last_index)
             .map(|index| Ok::<_, Box<dyn std::error::Error>>(reader.frame(index)?));
         let mut replica = Replica::new(config, &restored, frames, now).expect("a whole log");
-        replica.knows_level(replica.feature_level());
+        replica.knows_level(replica.feature_level().max(floor));
         replica.use_background();
 
         let mut node = TestNode {

@@ -1,21 +1,19 @@
 //! Golden backups of every feature level, each with a checkpoint and with entries.
 //!
-//! `GRAVEN_RECORD_WITH=PROGRAM` lets a node of that program write the backups that are missing.
+//! `GRAVEN_RECORD_WITH=PROGRAM` lets a node of that program write the backup of a new level.
 
 use std::fs;
 use std::path::Path;
 
-use graven::members::Members;
-use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
-use graven_net::protocol::FEATURE_LEVEL;
+use graven_protocol::FEATURE_LEVEL;
+use graven_protocol::levels::MIN_LEVEL;
 use graven_snapshot::Checkpoint;
-use graven_wal::{Options, RealDisk, Wal};
 
 use crate::bare_cluster::Bare;
 use crate::common::{Done, free_base_port, run, wait_for};
 
-/// Commands that fill the tables, each with a command that shows its effect. Lower levels refuse
-/// some of them. `@` stands for a name, and each gets one line as its input.
+/// Commands that fill the tables, each with a command that shows its effect. `@` stands for a name,
+/// and each gets one line as its input.
 const WRITES: [(&str, &str); 18] = [
     ("append", "read"),
     ("cursor set @ 1", "cursor get @"),
@@ -58,7 +56,10 @@ fn a_backup_of_every_level_gives_the_answers_of_the_node_that_wrote_it() {
 
         let checkpoint = fs::read(format!("{golden}/checkpoint")).expect("each level has a golden backup");
         let state = Checkpoint::decode(&checkpoint).expect("a checkpoint").state;
-        assert!(graven_replica::state_again(&state) == Some(state), "the tables are written differently");
+        let again = graven_replica::state_again(&state).expect("a state");
+        // A lower level may have an older encoding, and is compared in the current one.
+        let expected = if level < MIN_LEVEL { graven_replica::state_again(&again).expect("a state") } else { state };
+        assert!(again == expected, "the tables are written differently");
 
         let temp = tempfile::tempdir().expect("a directory");
         let dir = temp.path().join("restored");
@@ -75,23 +76,21 @@ fn a_backup_of_every_level_gives_the_answers_of_the_node_that_wrote_it() {
 
 fn record(program: &str, level: u32, golden: &str) {
     let mut bare = Bare::made(1, &[SEGMENTS]);
-    set_level(&bare.path(1, "data"), level);
     bare.start(1, &["sh", "-c", r#"shift; exec "$0" "$@""#, program]);
     wait_for("a leader", || bare.leader());
 
     let mut questions = Vec::new();
     let mut write_all = |name: &str| {
         for (write, question) in WRITES {
-            if typed(&bare, &format!("--timeout 2s {}", write.replace('@', name))).status.success() {
-                questions.push(question.replace('@', name));
-            }
+            typed(&bare, &write.replace('@', name)).expect(0);
+            questions.push(question.replace('@', name));
         }
     };
     write_all("early");
     bare.run(&["append"], &[b'x'; 70_000]).expect(0);
     let end = typed(&bare, "append").expect(0).text();
     let (_, last) = end.trim().split_once("..").expect("a range");
-    typed(&bare, &format!("--timeout 2s snapshot put state --offset {last}"));
+    typed(&bare, &format!("snapshot put state --offset {last}")).expect(0);
     typed(&bare, &format!("trim --force --before {last}")).expect(0);
     wait_for("the trim", || (!bare.path(1, "data/0000000000000001.seg").exists()).then_some(()));
     write_all("late");
@@ -101,29 +100,6 @@ fn record(program: &str, level: u32, golden: &str) {
     assert_eq!(bare.says(1, "feature_level"), level);
     bare.run(&["backup", golden], b"").expect(0);
     fs::write(format!("{golden}/answers.txt"), answers).expect("written");
-}
-
-/// Replaces a new log by one whose first entry has this feature level.
-fn set_level(data: &Path, feature_level: u32) {
-    let options = || Options { segment_bytes: 64 << 10, ..Options::default() };
-    let (wal, recovered) = Wal::open(RealDisk::open(data), options()).expect("a log");
-    let first = wal.reader().frames(1, 1, usize::MAX).expect("an entry")[0].body().concat().to_vec();
-    drop(wal);
-
-    let members = Members { feature_level, ..Members::decode(&first).expect("members") };
-    let body = Body::from_chunks(vec![members.encode().expect("small").into()]);
-    let crc = body.crc();
-    let spec = HeaderSpec {
-        kind: Kind::Membership,
-        term: 1,
-        index: 1,
-        base_offset: 0,
-        count: 0,
-        timestamp_ms: recovered.last_timestamp_ms,
-    };
-    fs::remove_dir_all(data).and_then(|()| fs::create_dir(data)).expect("emptied");
-    Wal::create(RealDisk::open(data), recovered.identity, options(), &[Frame::seal(spec, Chain::START, body, crc)])
-        .expect("created");
 }
 
 const SEGMENTS: &str = "wal.segment_bytes=64K";

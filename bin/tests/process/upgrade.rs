@@ -8,8 +8,8 @@ use graven::config::NodeConfig;
 use graven::init::{NewCluster, NewNode, Setting};
 use graven::node::StartError;
 use graven::{ApplyError, Client, ErrorCode, Node, Record, StateMachine, WriteSnapshot};
-use graven_net::protocol::FEATURE_LEVEL;
 use graven_net::tls::{Authority, Role};
+use graven_protocol::FEATURE_LEVEL;
 
 use crate::backup::restored;
 use crate::bare_cluster::Bare;

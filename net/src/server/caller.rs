@@ -94,13 +94,6 @@ impl Caller {
         Err(Failure::refused(ErrorCode::Forbidden, message).with("allowed", scope.to_string()))
     }
 
-    /// The tag that marks append sessions as owned by this caller. It is stored in the high bits of
-    /// the session id. The tag is a hash of the caller's name, or 0 for an unrestricted caller.
-    #[must_use]
-    pub fn session_tag(&self) -> u32 {
-        if self.scope.is_some() { self.name_tag() } else { 0 }
-    }
-
     /// A hash of the caller's name that fits into a session id; never 0. It marks the caller's
     /// sessions as its own, for access checks and for its quota of sessions.
     #[must_use]
@@ -134,7 +127,7 @@ impl Caller {
     /// # Errors
     /// `forbidden`.
     pub fn check_session(&self, session: u64) -> Result<(), Failure> {
-        let is_own = |_: &Scope| session >> SESSION_TAG_SHIFT == u64::from(self.session_tag());
+        let is_own = |_: &Scope| session >> SESSION_TAG_SHIFT == u64::from(self.name_tag());
         self.check_scope(is_own, || "append in the session of another client".to_owned())
     }
 }

@@ -79,7 +79,7 @@ async fn a_client_refuses_a_node_below_the_lowest_level_without_waiting_for_its_
     let cluster = Cluster::start(1).await;
     let connect = async |feature_level| {
         let mut config = cluster.config("c", Role::Read);
-        config.nodes = [("n1".to_owned(), start_welcoming(&cluster, feature_level).to_string())].into();
+        config.endpoints = [("n1".to_owned(), start_welcoming(&cluster, feature_level).to_string())].into();
         config.timeout = 10 * PATIENCE;
         timeout(PATIENCE, Client::connect(config)).await.expect("the client keeps trying")
     };

@@ -83,8 +83,7 @@ impl TopicHeaders {
         !self.is_compacted() && self.partitions.is_none_or(|count| count == 1)
     }
 
-    /// Echoes `Stream-Partitions` and `Stream-Compact` in the response's `headers`. Older nodes
-    /// ignore both, so the echo tells the client that they took effect.
+    /// Echoes `Stream-Partitions` and `Stream-Compact` in the response's `headers`.
     pub(crate) fn confirm(self, headers: &mut HeaderMap) {
         if let Some(count) = self.partitions {
             headers.insert("stream-partitions", count.into());

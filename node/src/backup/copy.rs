@@ -47,8 +47,7 @@ pub struct Copier<'a> {
 
 impl Copier<'_> {
     /// Asks the leader to store its CA certificates in the log, so that the backup includes them.
-    /// Best effort: a backup must also work without a leader, on a full disk, and with nodes of
-    /// earlier versions.
+    /// Best effort: a backup must also work without a leader, and on a full disk.
     pub async fn store_authorities(&self) {
         let _ = tokio::time::timeout(AUTHORITIES_TIMEOUT, self.client.run(&StoreAuthorities)).await;
     }

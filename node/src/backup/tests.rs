@@ -351,7 +351,7 @@ fn a_backup_of_version_3_is_read_and_written_as_it_was() {
     golden(3);
 }
 
-/// Programs that were written against earlier releases use these fields as `u64`.
+/// Programs use these fields as `u64`.
 #[test]
 fn the_archive_in_a_manifest_has_plain_numbers() {
     let text = "

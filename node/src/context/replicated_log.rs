@@ -65,12 +65,6 @@ impl ReplicatedLog {
         }
     }
 
-    /// Whether the cluster has an audit log. If so, a request that is forwarded to the leader may
-    /// name its original caller.
-    pub(crate) fn audits(&self) -> bool {
-        self.members.borrow().feature_level >= graven_protocol::audit::AUDIT_LEVEL
-    }
-
     /// The specific reason why this node has no leader; `None` if the node knows only that too few
     /// members answer.
     pub(crate) fn exclusion(&self) -> Option<String> {

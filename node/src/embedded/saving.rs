@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure};
-use graven_protocol::levels::STORES_LEVEL;
 use graven_replica::{LogOffset, StatesKept};
 use graven_wal::RealDisk;
 use tokio::time::{Interval, MissedTickBehavior};
@@ -281,11 +280,9 @@ impl<M: StateMachine> Saving<M> {
         Ok(())
     }
 
-    /// The offset up to which the machine's store is durable. `None` if periodic snapshots are
-    /// needed: the machine has no store, or the cluster's feature level is too low for stores.
+    /// The offset up to which the machine's store is durable. `None` without a store.
     fn synced(&self) -> Option<LogOffset> {
-        let store = self.store.as_ref()?;
-        (self.context.log.members.borrow().feature_level >= STORES_LEVEL).then_some(store.synced)
+        self.store.as_ref().map(|store| store.synced)
     }
 
     /// Tells the replica how far it may trim the log, if that has changed.

@@ -48,7 +48,7 @@ pub use super::service::streams::reads::{Reading, StreamReads};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
 pub use super::service::work::topic::LeasePermit;
 pub use super::service::{Admitted, LEADER_WAIT, Partition, RetryPolicy, process_usage};
-use super::service::{AppendForwarder, AppendRounds, keys, list_shortfalls, locks, stalled_ms, streams, work};
+use super::service::{AppendForwarder, AppendRounds, keys, list_shortfalls, stalled_ms, streams, work};
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
 pub use crate::context::uploads::UploadSummary;
@@ -151,12 +151,6 @@ impl NodeHandle {
     /// The cluster's members and its feature level.
     pub fn members(&self) -> &watch::Receiver<Members> {
         &self.context.log.members
-    }
-
-    /// Whether the cluster has an audit log. If so, a request that is forwarded to the leader may
-    /// name its original caller.
-    pub fn audits(&self) -> bool {
-        self.context.log.audits()
     }
 
     /// Whether the log is intact, damaged or under repair.
@@ -298,12 +292,6 @@ impl NodeHandle {
         further: (u32, bool),
     ) -> BoxFuture<'_, Result<StreamSource, Failure>> {
         Box::pin(streams::fork::fork_point(&self.context, id, offset, further))
-    }
-
-    /// Converts a lock's fencing token to the fence value of an append. Such an append succeeds
-    /// only while the lock is held.
-    pub fn under_lock(&self, fence: u64) -> BoxFuture<'_, Result<u64, Failure>> {
-        Box::pin(locks::under_lock(&self.context.log, fence))
     }
 
     /// Whether this node leads, as confirmed by a majority.

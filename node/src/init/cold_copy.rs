@@ -10,7 +10,8 @@ use std::fs;
 use std::io::ErrorKind;
 
 use graven_protocol::FEATURE_LEVEL;
-use graven_replica::histories::{ColdCopy, HISTORIES_LEVEL};
+use graven_protocol::levels::stored::HISTORIES_LEVEL;
+use graven_replica::histories::ColdCopy;
 use graven_wal::{Options, RealDisk};
 
 use super::InitError;

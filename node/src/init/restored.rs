@@ -52,8 +52,8 @@ impl End {
         let prohibitions = replayed.prohibitions().to_vec();
         // Streams and consumer groups must not expire for being idle between the backup and the
         // restore, because clients could not use them in that time.
-        let excluded = replayed.excluded_until(now_ms, members.feature_level);
-        let outage = replayed.outage_until(now_ms, members.feature_level);
+        let excluded = replayed.excluded_until(now_ms);
+        let outage = replayed.outage_until(now_ms);
 
         let beginning = members.encode_voiding_sessions()?;
         let bodies = std::iter::once((Kind::Membership, beginning.clone()))

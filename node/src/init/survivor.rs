@@ -10,7 +10,6 @@ use graven_replica::features::replay::ReplayedState;
 use graven_replica::features::streams::table::encode_excluded;
 use graven_replica::features::work::table::encode_outage;
 use graven_replica::membership::{Member, MemberRole, Members};
-use graven_replica::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw};
 use graven_wal::repair::Marker;
@@ -256,7 +255,7 @@ fn force_new_cluster<D: Disk>(
         founded = LogBase::after(frame.header());
         frames.push(frame);
     }
-    frames.extend(outage_entries(&tail, &founded, term, members.feature_level, now_ms));
+    frames.extend(outage_entries(&tail, &founded, term, now_ms));
 
     wal.append(&frames)?;
     wal.sync()?;
@@ -266,22 +265,15 @@ fn force_new_cluster<D: Disk>(
 /// Creates log entries that record the length of the outage, so that it does not count towards idle
 /// timeouts and leases. The outage lasted from `tail`, the old cluster's last entry, to `founded`,
 /// the new membership entry.
-fn outage_entries(tail: &LogBase, founded: &LogBase, term: u64, feature_level: u32, now_ms: u64) -> Vec<Frame> {
-    if feature_level < IDLE_TIME_LEVEL {
-        return Vec::new();
-    }
-
+fn outage_entries(tail: &LogBase, founded: &LogBase, term: u64, now_ms: u64) -> [Frame; 2] {
     // Clients could not use their streams during the outage. Exclude it from idle time, so that it
     // does not make streams with a time to live expire.
     let outage_ms = founded.timestamp_ms - tail.timestamp_ms;
     let excluded = next_entry(founded, term, Kind::COMMAND, encode_excluded(outage_ms), now_ms);
-    if feature_level < OUTAGE_LEVEL {
-        return vec![excluded];
-    }
 
     // Also exclude the outage from the timeouts of consumer groups, workers' leases, and replays
     // (reads of a compacted stream from its start).
     let body = encode_outage(outage_ms, founded.timestamp_ms);
     let outage = next_entry(&LogBase::after(excluded.header()), term, Kind::COMMAND, body, now_ms);
-    vec![excluded, outage]
+    [excluded, outage]
 }

@@ -11,7 +11,7 @@ use graven_replica::shares::Submitter;
 use graven_replica::{Answer, Command, LogOffset, Now, Rejection, Replica, RequestId};
 use tokio::sync::{oneshot, watch};
 
-use super::refused::{Refused, client_error};
+use super::refused::Refused;
 use crate::context::ReplicatedLog;
 use crate::requests::input::{Input, ReplicaRequest, Report};
 
@@ -267,11 +267,6 @@ pub(crate) fn page_of<T>(
         page.push(item);
     }
     (page, false)
-}
-
-/// Fails if the cluster's feature level is below `needed`.
-pub(crate) fn check_level(level: u32, needed: u32) -> Result<(), Failure> {
-    if level >= needed { Ok(()) } else { Err(client_error(Rejection::Level { needed })) }
 }
 
 #[cfg(test)]

@@ -129,13 +129,6 @@ pub fn client_error(rejection: Rejection) -> Failure {
             Failure::refused(ErrorCode::OutOfRange, "no snapshot has that name; see `graven snapshot list`")
         }
 
-        Rejection::Level { needed } => Failure::refused(
-            ErrorCode::Unavailable,
-            format!(
-                "the cluster is not at feature level {needed} yet; upgrade all nodes, then \
-                `graven member finish-upgrade`"
-            ),
-        ),
         Rejection::Fenced { fence } => {
             let message = format!("a fencing token of {fence} has been used; this append carries a lower one");
             Failure::refused(ErrorCode::Fenced, message).with("fence", fence)

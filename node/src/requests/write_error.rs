@@ -118,7 +118,6 @@ fn reason_of(rejection: &Rejection) -> Reason {
         | Rejection::TooManySnapshots
         | Rejection::SnapshotReplaced
         | Rejection::NoSuchSnapshot
-        | Rejection::Level { .. }
         | Rejection::KeyConflict { .. }
         | Rejection::LeaseEnded
         | Rejection::ClaimGivenUp
@@ -181,7 +180,6 @@ mod tests {
                 (Rejection::KeyUndecided, Reason::Other),
                 (Rejection::SessionExpired, Reason::Other),
                 (Rejection::DiskFull, Reason::Other),
-                (Rejection::Level { needed: 9 }, Reason::Other),
                 (Rejection::Malformed, Reason::Other),
             ];
             assert_agree(numbering, cases);

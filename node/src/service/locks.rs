@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Access;
-use graven_protocol::locks::{LOCK_BIT, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
+use graven_protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
 use graven_replica::features::locks::table::LockCommand;
 use graven_replica::features::reports::view::TableView;
 use graven_replica::{Answer, Replica};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::requests::ask::{check_level, inspect, inspect_linearizable, page_of, report_linearizable, submit};
+use crate::requests::ask::{inspect, inspect_linearizable, page_of, report_linearizable, submit};
 use crate::requests::refused::Refused;
 
 /// How long a lock request waits for the lock. After this time the node answers "not yet", and the
@@ -22,16 +22,6 @@ const CLAIM_WAIT: Duration = Duration::from_secs(3);
 const HOLDER_WAIT: Duration = Duration::from_secs(1);
 /// Approximate size of one response in a listing of lock holders: half of the message size limit.
 const PAGE_BYTES: usize = 32 << 10;
-
-/// Tags the fencing token `fence` as belonging to a lock, for an append that requires the lock to
-/// be held.
-///
-/// Fails if the cluster's feature level predates locks. An older leader would take the tagged token
-/// for a very high ordinary fencing token, and reject all other appends from then on.
-pub(crate) async fn under_lock(log: &ReplicatedLog, fence: u64) -> Result<u64, Failure> {
-    inspect(log, has_locks).await??;
-    Ok(fence | LOCK_BIT)
-}
 
 /// Requests a lock. If the lock is not granted within [`CLAIM_WAIT`], the request stays queued and
 /// the answer has no fencing token.
@@ -47,10 +37,6 @@ pub(super) async fn claim(log: &ReplicatedLog, caller: &Caller, claim: LockClaim
     Err(Failure::unknown(ErrorCode::Unavailable, "the claim is not committed yet; send it again").into())
 }
 
-fn has_locks(replica: &Replica) -> Result<(), Failure> {
-    check_level(replica.feature_level(), LOCKS_LEVEL)
-}
-
 /// Lists one page of the holders of locks or elections, starting with the first name that sorts
 /// after `after`.
 pub(super) async fn list(
@@ -61,14 +47,13 @@ pub(super) async fn list(
 ) -> Result<Response, Failure> {
     let scope = caller.scope.clone();
     let page = move |tables: &TableView| {
-        check_level(tables.feature_level(), LOCKS_LEVEL)?;
         let size = |holder: &LockHolder| holder.name.len() + holder.owner.len() + holder.value.len() + NUMBERS_BYTES;
         let is_readable =
             |holder: &LockHolder| scope.as_ref().is_none_or(|scope| scope.allows(&holder.name, Access::Read));
         let (holders, more) = page_of(tables.locks().holders(kind, &after).filter(is_readable), PAGE_BYTES, size);
-        Ok(Response::Locks { holders, more })
+        Response::Locks { holders, more }
     };
-    report_linearizable(log, page).await?
+    report_linearizable(log, page).await
 }
 
 /// Estimated encoded size of one lock holder in a response, not counting its strings.
@@ -81,20 +66,20 @@ pub(super) async fn holder(
     lock: LockName,
     known: Option<u64>,
 ) -> Result<Option<LockHolder>, Failure> {
-    let find = move |replica: &Replica| has_locks(replica).map(|()| replica.locks().holder(&lock));
+    let find = move |replica: &Replica| replica.locks().holder(&lock);
     let _waiting = context.log.readers.waiting.enter();
     let mut changes = context.lock_changes.clone();
 
     // The read is linearizable, because a lagging node could otherwise return a previous holder of
     // the lock.
-    let mut found = inspect_linearizable(&context.log, find.clone()).await??;
+    let mut found = inspect_linearizable(&context.log, find.clone()).await?;
     let Some(known) = known else { return Ok(found) };
 
     let until = Instant::now() + HOLDER_WAIT;
     while found.as_ref().map_or(0, |holder| holder.fence) == known
         && matches!(timeout_at(until, changes.changed()).await, Ok(Ok(())))
     {
-        found = inspect(&context.log, find.clone()).await??;
+        found = inspect(&context.log, find.clone()).await?;
     }
     Ok(found)
 }

@@ -235,7 +235,7 @@ impl Service for NodeService {
     }
 
     fn audits(&self) -> bool {
-        self.context.log.audits()
+        true
     }
 
     fn leader(&self) -> watch::Receiver<LeaderView> {

@@ -6,7 +6,7 @@ use data_encoding::HEXLOWER;
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Credentials, Role, is_own_authority};
-use graven_protocol::audit::{AUDIT_LEVEL, Removed};
+use graven_protocol::audit::Removed;
 use graven_protocol::receipts::{
     Chain, Evidence, FindEvidence, Finding, IssueReceipt, ListChains, RECEIPT_RECORDS_MAX, Receipt, StoreAuthorities,
 };
@@ -28,7 +28,7 @@ use super::work::named;
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk::calls::with_permit;
 use crate::receipts::{LogCopy, Statement, appends};
-use crate::requests::ask::{check_level, inspect, inspect_linearizable, read_index, submit};
+use crate::requests::ask::{inspect, inspect_linearizable, read_index, submit};
 use crate::requests::refused::Refused;
 
 async fn check_rights(log: &ReplicatedLog, caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
@@ -90,7 +90,6 @@ impl Execute for IssueReceipt {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Receipt, Refused> {
         let IssueReceipt { stream, offset, count } = self;
         check_rights(&context.log, caller, stream.as_deref()).await?;
-        check_level(context.log.members.borrow().feature_level, AUDIT_LEVEL)?;
         if count > RECEIPT_RECORDS_MAX.into() {
             let message = format!("a receipt covers at most {RECEIPT_RECORDS_MAX} records");
             return Err(Failure::refused(ErrorCode::TooLarge, message).into());

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Failure, MemberChange, Request, Response};
 use graven_protocol::stream_retention::{CreateStream, StreamRetention};
-use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_replica::features::cursors::table::Move;
 use graven_replica::features::locks::table::LockCommand;
 use graven_replica::features::streams::table::StreamCommand;
@@ -121,8 +120,7 @@ async fn change(context: &NodeContext, caller: &Caller, request: Request) -> Res
 }
 
 async fn open_session(log: &ReplicatedLog, caller: &Caller) -> Result<Answer, Refused> {
-    let has_shares = log.members.borrow().feature_level >= SHARED_SESSIONS_LEVEL;
-    let tag = if has_shares { caller.name_tag() } else { caller.session_tag() };
+    let tag = caller.name_tag();
     match ask(log, move |replica, now, request| replica.open_tagged_session(now, request, tag)).await {
         // Reports lost leadership as a plain redirect. Even if the client's session was created,
         // nothing has used it yet, so the client can safely open another session at the new leader.

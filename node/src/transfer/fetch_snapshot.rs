@@ -377,8 +377,8 @@ impl From<BulkError> for Ended {
             BulkError::Refused { refusal: Refusal::Busy, .. } | BulkError::Unreachable { .. } => {
                 Ended::Away(error.to_string())
             }
-            // Any other error is treated as permanent for this peer: it rejects this node, violates
-            // the protocol, or is too old to know the request.
+            // Any other error is treated as permanent for this peer: it rejects this node, or
+            // violates the protocol.
             _ => Ended::Lacks(error.to_string()),
         }
     }

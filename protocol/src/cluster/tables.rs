@@ -4,7 +4,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
-pub use crate::levels::SHARED_SESSIONS_LEVEL;
 use crate::operation::{Operation, Semantics};
 
 /// Reports how full each replicated table is, according to the node that answers.

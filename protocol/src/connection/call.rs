@@ -5,7 +5,6 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::levels::CALLS_LEVEL;
 use crate::{Failure, LeaderView};
 
 /// Maximum size of a request to the application that embeds graven's nodes as a library, and of

@@ -10,7 +10,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::access::Role;
-pub use crate::levels::OPERATIONS_LEVEL;
 use crate::wire::WireError;
 use crate::{ErrorCode, Failure, wire};
 

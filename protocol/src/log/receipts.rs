@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
 use crate::audit::AuditEvent;
-pub use crate::levels::OUTSIDE_AUTHORITY_LEVEL;
 use crate::operation::{Operation, Semantics};
 
 /// Maximum number of records that one receipt covers. A receipt has a digest of each record.

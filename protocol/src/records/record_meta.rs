@@ -2,9 +2,6 @@
 
 use graven_frame::MAX_META_BYTES;
 
-pub use crate::levels::LARGE_META_LEVEL;
-use crate::{ErrorCode, Failure};
-
 /// The size of a record that is checked against the limit `max_record_bytes`. This is the payload's
 /// size, plus the metadata's size if that exceeds [`MAX_META_BYTES`]. The `StreamHead` prefix is
 /// not counted as metadata.
@@ -12,21 +9,6 @@ use crate::{ErrorCode, Failure};
 #[must_use]
 pub fn limited_bytes(meta_bytes: usize, payload_bytes: usize) -> usize {
     if meta_bytes > MAX_META_BYTES { meta_bytes + payload_bytes } else { payload_bytes }
-}
-
-/// Checks that a cluster at this feature level accepts metadata above [`MAX_META_BYTES`].
-///
-/// # Errors
-/// `too_large`, the same error that earlier versions return, so that no client retries.
-pub fn check_large_meta(feature_level: u32) -> Result<(), Failure> {
-    if feature_level >= LARGE_META_LEVEL {
-        return Ok(());
-    }
-    let message = format!(
-        "a record has more than {MAX_META_BYTES} bytes of key, headers and other metadata, which needs feature level \
-         {LARGE_META_LEVEL}; upgrade all nodes, then `graven member finish-upgrade`"
-    );
-    Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", MAX_META_BYTES as u64))
 }
 
 /// The metadata of a record that has a key or headers, or that a Kafka client wrote. What Kafka

@@ -1,6 +1,5 @@
 //! The timestamps of records, as Kafka's consumers see them.
 
-pub use crate::levels::RECORD_TIME_LEVEL;
 use crate::record_meta::RecordMeta;
 
 /// Kafka's marker for a missing timestamp.

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
-pub use crate::levels::AUDIT_LEVEL;
 use crate::operation::{Operation, Semantics};
 
 /// One entry of the audit log. Its encoding is part of the log and checkpoint formats.

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
-pub use crate::levels::{COMPACTED_LEVEL, PACKED_LEVEL};
 use crate::operation::{Operation, Semantics};
 use crate::stream_retention::{Keep, StreamRetention};
 use crate::topics::{CreateTopic, Settings};

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
-pub use crate::levels::BUCKET_LEVEL;
 use crate::operation::{Operation, Semantics};
 
 /// Asks the leader to verify the bucket by reading every object that the cluster needs. `None`

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
-pub use crate::levels::SPACE_LEVEL;
 use crate::operation::{Operation, Semantics};
 
 /// Name of the status field for the size of a node's file system.

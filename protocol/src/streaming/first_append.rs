@@ -12,7 +12,6 @@ use super::stream_retention::{CreateStream, StreamRetention};
 use super::streams::StreamAttributes;
 use crate::Failure;
 use crate::access::Role;
-pub use crate::levels::FIRST_APPEND_LEVEL;
 use crate::operation::{Operation, Semantics};
 
 /// Like [`CreateStream`], but first checks whether the leader would accept `append`. If not, the

@@ -8,7 +8,6 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
-pub use crate::levels::SCHEDULED_LEVEL;
 use crate::operation::{Operation, Semantics};
 
 /// Maximum number of pending scheduled records in a cluster. Each costs a node up to 24 bytes of

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::streams::{StreamAttributes, StreamInfo, StreamSource};
 use crate::access::Role;
-pub use crate::levels::STREAM_RETENTION_LEVEL;
 use crate::operation::{Operation, Semantics};
 
 /// How long a stream keeps its records.

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::topics::split_partition;
-pub use crate::levels::STREAM_SETS_LEVEL;
 
 /// The set of streams that a subscription reads. Matching streams that are created later are added
 /// to the set.

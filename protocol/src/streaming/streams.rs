@@ -10,7 +10,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::group_header::Fence;
-pub use crate::levels::{STREAMS_LEVEL, TRIMMED_END_LEVEL};
 
 /// Flag in an append's `fence` field. If it is set, the append belongs to a named stream, and the
 /// lower bits are the stream's id.

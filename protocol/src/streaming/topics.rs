@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use super::stream_retention::{CreateStream, StreamChanges};
 use super::streams::{Producer, ProducerRef};
 use crate::access::Role;
-pub use crate::levels::KAFKA_LEVEL;
 use crate::operation::{Operation, Semantics};
 
 /// Name of an internal topic setting. The leader sets it when partitions are added to a topic that

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use super::streams::{STREAM_NAME_BYTES_MAX, StreamStart};
 use crate::access::Role;
-pub use crate::levels::{ORDERED_LEVEL, WORK_LEVEL};
 use crate::operation::{Operation, Semantics};
 
 /// Maximum number of records that a worker can take with one request, and of offsets in one

@@ -22,7 +22,6 @@ use crate::offsets::LogOffset;
 /// A log entry under construction, with the answers to its requests.
 pub(crate) struct EntryDraft {
     pub(crate) spec: HeaderSpec,
-    feature_level: u32,
     chunks: Vec<bytes::Bytes>,
     bytes: usize,
     crc: u32,
@@ -48,7 +47,6 @@ impl EntryDraft {
                 count: 0,
                 timestamp_ms,
             },
-            feature_level: ctx.feature_level(),
             chunks: Vec::new(),
             bytes: 0,
             crc: 0,
@@ -66,9 +64,8 @@ impl EntryDraft {
         // seed.
         let seed = ctx.config.raft.seed ^ self.spec.timestamp_ms;
         let index = self.index();
-        let opening = Opening::new(sessions, self.feature_level, tag, index, seed);
+        let (opening, body) = Opening::draw(sessions, tag, index, seed);
 
-        let body = opening.encode();
         self.spec.kind = Kind::Session;
         self.crc = crc32fast::hash(&body);
         if !body.is_empty() {
@@ -115,7 +112,7 @@ impl EntryDraft {
         if has_key(header) {
             key_shares.check(client, tables.sessions.keys().held(now_ms), now_ms)?;
         }
-        let rewritten = tables.rules.rewrite(group, &mut target.route, self.feature_level, now_ms)?;
+        let rewritten = tables.rules.rewrite(group, &mut target.route, now_ms)?;
 
         let group = rewritten.as_ref().unwrap_or(group);
         let placed = self.accept(tables, group, &target);

@@ -1,8 +1,8 @@
 //! Idempotency keys, which deduplicate retried appends that have no session, on any node.
 //!
 //! An append with a key stores a digest of the key in its session field, and a digest of its
-//! records in its sequence field. So older software can store and read such an append too.
-//! [`KEY_BIT`] distinguishes a key from a session id, which never has that bit.
+//! records in its sequence field. [`KEY_BIT`] distinguishes a key from a session id, which never
+//! has that bit.
 //!
 //! The table of keys is a deterministic function of the log, and the leader checks appends against
 //! it. A key is valid for [`KEY_MS`], measured by the log's timestamps. When [`KEYS_MAX`] keys are

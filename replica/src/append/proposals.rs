@@ -153,7 +153,6 @@ impl ProposalQueue {
 #[cfg(test)]
 mod tests {
     use graven_frame::{FEATURE_LARGE_META, GroupBuilder, GroupHeaderSpec, Kind, MAX_META_BYTES};
-    use graven_protocol::record_meta::LARGE_META_LEVEL;
     use graven_wal::sim::SimDisk;
 
     use super::*;
@@ -213,19 +212,18 @@ mod tests {
     }
 
     #[test]
-    fn large_metadata_needs_its_feature_level_and_marks_its_entry() {
-        for (level, features) in [(LARGE_META_LEVEL - 1, &[0][..]), (LARGE_META_LEVEL, &[FEATURE_LARGE_META, 0])] {
-            let mut node = TestNode::start_at_level(&SimDisk::new(1), 1, START, level);
-            for size in [MAX_META_BYTES + 1, MAX_META_BYTES] {
-                let mut builder = GroupBuilder::new();
-                builder.push(&vec![1; size], b"").expect("within the format's limits");
-                node.replica.append(RequestId(1), builder.finish(GroupHeaderSpec::default()));
-                node.replica.flush(node.now);
-                node.settle();
-                node.pass(10);
-            }
-            let entries = node.written.iter().filter(|entry| entry.kind == Kind::Records);
-            assert_eq!(entries.map(|entry| entry.required_features).collect::<Vec<_>>(), features, "level {level}");
+    fn large_metadata_marks_its_entry() {
+        let mut node = TestNode::start(&SimDisk::new(1), 1, START);
+        for size in [MAX_META_BYTES + 1, MAX_META_BYTES] {
+            let mut builder = GroupBuilder::new();
+            builder.push(&vec![1; size], b"").expect("within the format's limits");
+            node.replica.append(RequestId(1), builder.finish(GroupHeaderSpec::default()));
+            node.replica.flush(node.now);
+            node.settle();
+            node.pass(10);
         }
+
+        let entries = node.written.iter().filter(|entry| entry.kind == Kind::Records);
+        assert_eq!(entries.map(|entry| entry.required_features).collect::<Vec<_>>(), [FEATURE_LARGE_META, 0]);
     }
 }

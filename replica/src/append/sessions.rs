@@ -35,8 +35,7 @@ use crate::append::low_watermark::LowWatermark;
 pub use crate::append::placed::Placed;
 use crate::tables::tags;
 
-/// Maximum number of sessions if the cluster's feature level is too low for per-client shares of
-/// the session table.
+/// Maximum number of sessions after an entry that opens one without a client's tag.
 pub const SESSIONS_MAX: usize = 4096;
 /// Maximum number of sessions. A client uses only a few, so this is enough for thousands of
 /// concurrent processes.
@@ -508,11 +507,11 @@ mod tests {
         sessions.open(Index(9));
         assert_eq!(sessions.validate(&GroupHeader { fence: Some(8), ..group(9, 1) }, 0), Verdict::Fenced { fence: 9 });
         let (mut kept, mut gone) = (Vec::new(), Vec::new());
-        sessions.as_of(Index(9)).encode(&mut kept);
+        sessions.as_of(Index(9)).encode_deltas(&mut kept);
         sessions.truncate(Index(8));
         assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Duplicate(placed(1, 6)));
         assert_eq!(sessions.validate(&group(7, 1), 0), Verdict::Accept);
-        sessions.as_of(Index(7)).encode(&mut gone);
+        sessions.as_of(Index(7)).encode_deltas(&mut gone);
         assert_ne!(kept, gone);
     }
 
@@ -618,8 +617,8 @@ mod tests {
         assert_eq!(sessions.footprint().results, RESULTS_MAX);
         sessions.truncate(Index(index + 1));
         let (mut expected, mut found) = (Vec::new(), Vec::new());
-        before.encode(&mut expected);
-        sessions.encode(&mut found);
+        before.encode_deltas(&mut expected);
+        sessions.encode_deltas(&mut found);
         assert!(expected == found);
         // Three copies of the session table must evict the same append results from now on: the
         // original, the rolled-back copy and the decoded copy.
@@ -630,7 +629,7 @@ mod tests {
             (0..20).for_each(|_| append_in(&mut sessions, &mut open, &mut index));
             (0..SESSIONS_MAX as u64).for_each(|more| sessions.open(Index(index + 1 + more)));
             let mut bytes = Vec::new();
-            sessions.encode(&mut bytes);
+            sessions.encode_deltas(&mut bytes);
             bytes
         });
         assert!(later[0] == later[1] && later[1] == later[2]);
@@ -710,8 +709,8 @@ mod tests {
             prop_assert!(from.rest().is_empty());
             prop_assert_eq!(back.results, sessions.results);
             let (mut before, mut after) = (Vec::new(), Vec::new());
-            sessions.encode(&mut before);
-            back.encode(&mut after);
+            sessions.encode_deltas(&mut before);
+            back.encode_deltas(&mut after);
             prop_assert_eq!(before, after);
         }
 

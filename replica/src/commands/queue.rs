@@ -19,9 +19,6 @@ pub trait Command: Send + 'static {
     /// The leader's queue in which this command waits until it is put into a log entry.
     type Queue: Any;
 
-    /// The lowest feature level at which all nodes can decode the log entry for this command.
-    fn level(&self) -> u32;
-
     /// The command's demand for disk space, which decides whether it is admitted when space is low.
     fn demand(&self) -> Demand {
         Demand::COMMAND

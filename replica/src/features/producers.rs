@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
 use graven_frame::{Frame, Group, GroupHeader, Kind, RecordRef};
-use graven_protocol::levels::RESTORED_PRODUCERS_LEVEL;
+use graven_protocol::levels::stored::HISTORIES_LEVEL;
 use graven_protocol::streams::StreamHead;
 use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
@@ -401,7 +401,7 @@ impl Table for Producers {
             Kind::Membership => {
                 let body = frame.body().concat();
                 voids_sessions(&body)
-                    && Members::decode(&body).is_ok_and(|members| members.feature_level >= RESTORED_PRODUCERS_LEVEL)
+                    && Members::decode(&body).is_ok_and(|members| members.feature_level >= HISTORIES_LEVEL)
             }
             _ => false,
         }

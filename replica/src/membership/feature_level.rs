@@ -11,6 +11,10 @@
 //! [`ReplicaConfig::level_wait`](crate::config::ReplicaConfig::level_wait), so that a faulty new
 //! version can still be downgraded. An explicit request skips the wait. A new leader starts the
 //! wait again.
+//!
+//! A stored level below [`MIN_LEVEL`](graven_protocol::levels::MIN_LEVEL) is different. The leader
+//! serves nothing until it has raised the level to that floor, and it waits for no member: one that
+//! is down could otherwise not even be removed. Nodes refuse peers that do not know the floor.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -89,6 +93,12 @@ impl FeatureLevels {
         }
         with_level(ctx, level).map(Some).ok_or(Rejection::MembersChanging)
     }
+}
+
+/// The membership entry that raises the feature level to the floor; `None` unless this node leads
+/// and may change the members.
+pub(crate) fn raised_to_floor(ctx: &Context) -> Option<Members> {
+    with_level(ctx, ctx.level_floor)
 }
 
 /// A copy of the current members with the given feature level; `None` while a membership change is

@@ -20,7 +20,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use graven_protocol::inventory::{Shortfall, rebuilds_machine};
-use graven_protocol::levels::{MACHINE_LEVEL, NAMES_LEVEL};
 use graven_raft::{NodeId, Tick};
 
 use super::change::ChangeRefused;
@@ -214,12 +213,9 @@ impl<'a> Inventory<'a> {
         let snapshots = self.tables.kept_snapshots().map(|(name, id)| Item::Snapshot { name, id });
         let mut items: Vec<Item<'a>> = snapshots.collect();
 
-        let has_machine = |node: &NodeId| self.reports.machine_of(ctx, *node).is_some();
-        let is_embedded = ctx.config.state_machine
-            || self.tables.machine.latest().is_present()
-            || (ctx.feature_level() < MACHINE_LEVEL && self.reports.heard().keys().any(has_machine));
+        let is_embedded = ctx.config.state_machine || self.tables.machine.latest().is_present();
         let is_trimmed = self.tables.trims.latest().first_offset > LogOffset::ZERO;
-        if is_embedded && is_trimmed && ctx.feature_level() >= NAMES_LEVEL {
+        if is_embedded && is_trimmed {
             items.push(Item::MachineState);
         }
 
@@ -252,17 +248,13 @@ impl<'a> Inventory<'a> {
         match item {
             Item::Snapshot { id, .. } => Holding::Lacks(u64::from(!report.held.contains(&id))),
             Item::MachineState => {
-                // Embedded nodes of earlier versions report only the offset of their snapshot.
-                let state = self.reports.machine_of(ctx, node);
-                if state.is_none() && report.snapshot == 0 {
-                    return Holding::NoMachine;
-                }
+                let Some(state) = self.reports.machine_of(ctx, node) else { return Holding::NoMachine };
 
                 // A member can rebuild its state machine if its log continues where its snapshot
                 // ends. Do not trust a report that says so if this leader may since have replaced
                 // the member's log by a checkpoint.
                 let reaches_own_log =
-                    matches!(state, Some(MachineState::ReachesLog { as_of }) if as_of >= ctx.core.base().index);
+                    matches!(state, MachineState::ReachesLog { as_of } if as_of >= ctx.core.base().index);
                 let covers_trims = rebuilds_machine(Some(report.snapshot), self.tables.trims.latest().first_offset.0);
                 Holding::Lacks(u64::from(!reaches_own_log && !covers_trims))
             }

@@ -10,7 +10,7 @@
 
 use graven_frame::{Frame, Kind};
 use graven_protocol::ErrorCode;
-use graven_protocol::levels::MACHINE_LEVEL;
+use graven_protocol::levels::MIN_LEVEL;
 use graven_raft::Tick;
 
 use crate::codec::Fields;
@@ -73,11 +73,11 @@ impl Table for MachineRecord {
 }
 
 impl Replica {
-    /// Whether this node's log records that the cluster has a state machine; `None` if the feature
-    /// level is too low for such a record.
+    /// Whether this node's log records that the cluster has a state machine; `None` if its stored
+    /// feature level is too low for such a record.
     #[must_use]
     pub fn records_machine(&self) -> Option<bool> {
-        (self.ctx.feature_level() >= MACHINE_LEVEL).then(|| self.tables.machine.latest().is_present())
+        (self.ctx.feature_level() >= MIN_LEVEL).then(|| self.tables.machine.latest().is_present())
     }
 
     /// Fails on a leader whose cluster has a state machine that no member runs. Only a running
@@ -149,8 +149,8 @@ mod tests {
     use crate::testing::{START, TestNode};
 
     /// A plain daemon that leads, and has heard that n2 runs a machine.
-    fn leader_beside_machine(disk: &SimDisk, level: u32) -> TestNode {
-        let mut leader = TestNode::start_at_level(disk, 3, START, level);
+    fn leader_beside_machine(disk: &SimDisk) -> TestNode {
+        let mut leader = TestNode::start(disk, 3, START);
         let report = Report { wall_ms: START.wall_ms, snapshot: 0, held: vec![MachineState::Missing.encode()] };
         let message = Message::Report { term: leader.replica.view().term, report };
         leader.replica.receive(leader.now, NodeId(2), message);
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn a_daemon_records_the_machine_of_a_follower_until_it_is_cleared() {
         let disk = SimDisk::new(1);
-        leader_beside_machine(&disk, MACHINE_LEVEL).stop();
+        leader_beside_machine(&disk).stop();
 
         let mut leader = TestNode::open(&disk, START);
         assert_eq!(leader.replica.records_machine(), Some(true));
@@ -174,19 +174,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_recorded_while_a_member_may_be_unable_to_read_it() {
-        let leader = leader_beside_machine(&SimDisk::new(1), MACHINE_LEVEL - 1);
-        assert!(!leader.replica.tables.machine.latest().is_present());
-    }
-
-    #[test]
     fn the_entry_and_the_checkpoint_keep_their_bytes() {
         assert_eq!(MachineRecord::Present.entry().body[..], [1, 0, 0, 0, 2, 0, 0, 0, 1]);
 
         let golden = include_bytes!("../disk/golden/state-level-15");
         let mut tables = Tables::default();
         tables.machine.change(|record| *record = MachineRecord::Present);
-        let members = Members { feature_level: MACHINE_LEVEL, ..Members::default() };
+        let members = Members { feature_level: MIN_LEVEL, ..Members::default() };
         let state = encode_state(Index(1), &members, &Sessions::default(), &tables, 0);
         assert_eq!(state.as_deref(), Some(&golden[..]));
         assert!(State::decode(golden).expect("well formed").tables.machine.visible().is_present());

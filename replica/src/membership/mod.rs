@@ -69,8 +69,7 @@ pub struct Member {
     pub role: MemberRole,
 }
 
-/// A member's role, encoded as one byte. The values 0 and 1 have the same meaning as in logs
-/// written before membership changes were supported.
+/// A member's role, encoded as one byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum MemberRole {
@@ -161,8 +160,6 @@ impl Members {
     pub fn encode(&self) -> Result<Vec<u8>, MembersError> {
         let mut bytes = bincode::serde::encode_to_vec(self, layout())
             .map_err(|error| MembersError::Malformed(error.to_string()))?;
-        // Feature level 1 is not encoded, so that older software, which has no feature levels, can
-        // read the membership entry.
         if self.feature_level > first_level() {
             bytes.extend_from_slice(&self.feature_level.to_le_bytes());
         }
@@ -183,8 +180,6 @@ impl Members {
         if self.feature_level == first_level() {
             bytes.extend_from_slice(&self.feature_level.to_le_bytes());
         }
-        // Older software fails to decode an entry with this flag. That is intended, because such
-        // software would otherwise answer retries from sessions that are no longer valid.
         bytes.extend_from_slice(&SESSIONS_VOID.to_le_bytes());
         if bytes.len() > MAX_MEMBERS_BYTES {
             return Err(MembersError::TooLarge { bytes: bytes.len() });
@@ -357,7 +352,6 @@ mod tests {
         assert!(Members::decode(&longer).is_err());
     }
 
-    /// A voter is encoded as 1, as in logs from before membership changes were supported.
     #[test]
     fn roles_are_one_byte_and_unknown_ones_are_refused() {
         let mut members = Members { nodes: members().nodes[..1].to_vec(), ..Members::default() };

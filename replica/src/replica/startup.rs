@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use graven_frame::{Frame, FrameError};
+use graven_protocol::levels::MIN_LEVEL;
 use graven_raft::{Core, Index, LogId, Term};
 
 use super::Replica;
@@ -124,6 +125,7 @@ impl Replica {
                 diverged: false,
                 awaits_machine: false,
                 cold_copy: None,
+                level_floor: MIN_LEVEL,
                 effects: VecDeque::new(),
                 background: Background::default(),
                 last_token: 0,

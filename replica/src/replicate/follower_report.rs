@@ -8,8 +8,6 @@
 use std::collections::BTreeMap;
 
 use graven_protocol::inventory::rebuilds_machine;
-use graven_protocol::levels::REPORTS_LEVEL;
-use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Index, Message, NodeId, Report, Tick};
 
 use crate::context::Context;
@@ -196,7 +194,7 @@ impl FollowerReports {
         report.held.extend(self.machine_of(ctx, ctx.id()).map(MachineState::encode));
         report.held.extend(ctx.cold_copy.map(ColdCopy::reported));
         report.held.sort_unstable();
-        if let Some(spare) = ctx.space.report_spare().filter(|_| ctx.feature_level() >= SPACE_LEVEL) {
+        if let Some(spare) = ctx.space.report_spare() {
             report.held.extend([ROOM_FOLLOWS, ctx.log.last().index.0, spare.cast_unsigned()]);
         }
 
@@ -209,7 +207,7 @@ impl FollowerReports {
     /// The time at which [`FollowerReports::maybe_send`] must be called.
     pub(crate) fn deadline(&self, ctx: &Context) -> Option<Tick> {
         let follows = ctx.core.leader().is_some_and(|leader| leader != ctx.id());
-        (follows && ctx.feature_level() >= REPORTS_LEVEL).then(|| self.due())
+        follows.then(|| self.due())
     }
 
     pub(crate) fn receive(&mut self, ctx: &Context, now: Now, from: NodeId, mut report: Report) {

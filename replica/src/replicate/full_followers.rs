@@ -8,11 +8,10 @@
 //!   are trimmed or archived. The follower can then [install](super::install_checkpoint) that
 //!   checkpoint. It makes another one when the tables have shrunk, because the first may not fit.
 //!
-//! The notice is a [`Report`] from the leader, which older followers ignore.
+//! The notice is a [`Report`] from the leader.
 
 use std::collections::BTreeMap;
 
-use graven_protocol::levels::REPORTS_LEVEL;
 use graven_raft::{Follower, Index, Message, NodeId, ProgressState, Report, Tick};
 
 use crate::context::Context;
@@ -46,12 +45,10 @@ impl FullFollowers {
 
         checkpoints.follower_stalled_at = stalled.values().max().copied();
 
-        if ctx.feature_level() >= REPORTS_LEVEL {
-            for to in stalled.into_keys() {
-                let report = Report { wall_ms: now.wall_ms, snapshot: 0, held: vec![ctx.core.base().index.0] };
-                let message = Message::Report { term: ctx.core.term(), report };
-                ctx.effects.push_back(Effect::Send { to, message });
-            }
+        for to in stalled.into_keys() {
+            let report = Report { wall_ms: now.wall_ms, snapshot: 0, held: vec![ctx.core.base().index.0] };
+            let message = Message::Report { term: ctx.core.term(), report };
+            ctx.effects.push_back(Effect::Send { to, message });
         }
     }
 }

@@ -142,8 +142,6 @@ pub(crate) struct Account {
     /// The value of `own_limit` when this node last reported its free space to a leader.
     pub(super) reported_limit: Option<i64>,
     pub(super) limits: ClusterLimits,
-    /// Whether the feature level allows refusing new data before a disk is full.
-    pub(super) is_enforced: bool,
     /// The largest request that was refused recently.
     pub(super) wanted: Option<RefusedRequest>,
     /// The size of the largest request that was refused since `watch_space` last ran. That method
@@ -202,19 +200,11 @@ impl Account {
             Demand::Commit => -working - self.majority_obligations.checkpoint,
             Demand::Bookkeeping(_) | Demand::Owed => return Ok(()),
         };
-        if needed <= self.room() { Ok(()) } else { self.refuse(demand, needed) }
+        if needed <= self.room() { Ok(()) } else { self.refuse(needed) }
     }
 
     #[cold]
-    fn refuse(&self, demand: Demand, needed: i64) -> Result<(), Rejection> {
-        // At an old feature level, followers do not report their free space, so the leader cannot
-        // pass the leadership to a node that has more. It therefore admits the request, unless
-        // space must be kept to write staged or scheduled records a second time.
-        let is_deferred = matches!(demand, Demand::Deferred(_) | Demand::DeferredTombstones(_));
-        if !self.is_enforced && self.copies == 0 && !is_deferred {
-            return Ok(());
-        }
-
+    fn refuse(&self, needed: i64) -> Result<(), Rejection> {
         self.refused.set(self.refused.get().max(needed));
         let may_fit_soon = needed.max(1) <= self.limits.expected - self.spent();
         Err(if may_fit_soon { Rejection::Transferring } else { Rejection::DiskFull })
@@ -223,7 +213,7 @@ impl Account {
     /// Whether the disks have enough space left to advise writing tombstones: at least a seventh of
     /// the space that [`Demand::Tombstones`] may use.
     pub(crate) fn takes_tombstones(&self) -> bool {
-        !self.is_enforced || self.room() + self.majority_obligations.working / 16 * 6 > 0
+        self.room() + self.majority_obligations.working / 16 * 6 > 0
     }
 
     /// Rate-limits changes of cursors, groups and locks by the caller `by`, if the disk space that
@@ -234,7 +224,7 @@ impl Account {
         // Check the remaining space as well as `is_short`, which counts only log entries.
         // Checkpoints and archive files can also use up the space that is set aside.
         let Obligations { margin, working, .. } = self.majority_obligations;
-        let is_nearly_full = self.is_enforced && self.room() + working < margin / 4 * 3;
+        let is_nearly_full = self.room() + working < margin / 4 * 3;
         if !self.is_short() && !is_nearly_full {
             return Ok(());
         }
@@ -259,7 +249,7 @@ impl Account {
     /// space alone is not enough, because archiving also takes space for a while.
     pub(crate) fn is_short(&self) -> bool {
         let half = self.majority_obligations.margin / 2;
-        self.is_enforced && self.room() < -half && self.spent() - self.spent_with_room > half
+        self.room() < -half && self.spent() - self.spent_with_room > half
     }
 
     /// Called when an aborted transaction stops blocking the deletion of old data. Deleting takes

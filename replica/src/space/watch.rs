@@ -1,7 +1,6 @@
 //! Updates the disk space account from measurements and followers' reports, and moves the
 //! leadership away from a node that has no room for new data.
 
-use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Follower, NodeId, Tick, quorum};
 
 use super::account::{Balance, ClusterLimits, RefusedRequest, unsigned};
@@ -64,7 +63,7 @@ impl Replica {
         let account = &self.ctx.space;
         let lacks_room = account.limits.majority.max(account.limits.expected) - account.spent() < account.wanted();
         let is_full = self.ctx.no_room() == Some(Rejection::DiskFull);
-        self.ctx.leads() && (is_full || (account.is_enforced && lacks_room))
+        self.ctx.leads() && (is_full || lacks_room)
     }
 
     /// Whether `follower` has enough disk space to keep the leadership, as far as it has reported.
@@ -94,11 +93,9 @@ impl Replica {
 
     pub(crate) fn watch_space(&mut self, now: Tick) {
         let leads = self.ctx.leads();
-        let is_enforced = self.ctx.feature_level() >= SPACE_LEVEL;
         let account = &mut self.ctx.space;
         let Some(own_limit) = account.own_limit else { return };
 
-        account.is_enforced = is_enforced;
         account.led_since = leads.then(|| account.led_since.unwrap_or(now));
         account.wanted.take_if(|request| now.since(request.noticed) > WANTED_US);
         let refused = account.refused.take();
@@ -168,7 +165,7 @@ impl Replica {
         // Another leader must have clearly more room, or the leadership would wander among equal
         // disks as they fill.
         let advantage = account.obligations.file + account.obligations.margin;
-        let is_new = account.is_enforced && account.led_since.is_some_and(|since| now.since(since) < FIRST_REPORTS_US);
+        let is_new = account.led_since.is_some_and(|since| now.since(since) < FIRST_REPORTS_US);
         let has_given_up = account.handing_over_since.is_some_and(|since| now.since(since) > HAND_OVER_US);
         let elsewhere = reached(-UNLIMITED, -UNLIMITED) - advantage;
         let expected = if is_new && self.reports.heard().len() < self.ctx.core.progress().count() {

@@ -92,24 +92,14 @@ impl Tables {
     }
 
     /// Appends the committed state of each table, and the idempotency keys, to a checkpoint as
-    /// tagged sections. Returns `false` and writes nothing if all tables are empty and there are no
-    /// idempotency keys. `history_bytes` limits the recent changes that are included.
-    pub(crate) fn encode(
-        &self,
-        keys: &IdempotencyKeys,
-        feature_level: u32,
-        history_bytes: usize,
-        out: &mut Vec<u8>,
-    ) -> bool {
+    /// tagged sections. `history_bytes` limits the recent changes that are included.
+    pub(crate) fn encode(&self, keys: &IdempotencyKeys, feature_level: u32, history_bytes: usize, out: &mut Vec<u8>) {
         let keys = keys.encode().map(|bytes| (KEYS_SECTION, bytes));
         let history = self.encode_history(history_bytes).map(|bytes| (HISTORY_SECTION, bytes));
         let drops = self.encode_drops(feature_level).map(|bytes| (DROPS_SECTION, bytes));
         let mut sections: Vec<_> =
             self.all().into_iter().filter_map(LogTable::section).chain(keys).chain(history).chain(drops).collect();
         sections.sort_by_key(|(tag, _)| *tag);
-        if sections.is_empty() {
-            return false;
-        }
 
         out.extend((sections.len() as u32).to_le_bytes());
         for (tag, bytes) in &sections {
@@ -117,7 +107,6 @@ impl Tables {
             out.extend((bytes.len() as u32).to_le_bytes());
             out.extend(bytes);
         }
-        true
     }
 
     /// Decodes the output of [`Tables::encode`].

@@ -211,7 +211,7 @@ impl Cluster {
     pub(crate) fn idle(seed: u64, nodes: u64, profile: Profile, trace: Trace) -> Cluster {
         let mut rng = Rng::new(seed);
         let network = Network::new(rng.fork(), &profile);
-        let first = first_frame(nodes);
+        let first = first_frame(nodes, profile.first_level);
         let members = nodes;
         let nodes = if profile.member_us > 0 { nodes.min(LANES as u64 - 1 - NEWCOMERS) + NEWCOMERS } else { nodes };
         // These runs add one member at their end.
@@ -767,7 +767,7 @@ pub(crate) fn first_broken(frames: &mut Vec<Frame>) -> Option<u64> {
 }
 
 /// The first entry of every log, the same on all nodes.
-fn first_frame(nodes: u64) -> Frame {
+fn first_frame(nodes: u64, feature_level: u32) -> Frame {
     let member = |id| Member {
         id,
         name: format!("n{id}"),
@@ -776,8 +776,7 @@ fn first_frame(nodes: u64) -> Frame {
         incarnation: u128::from(id).to_le_bytes(),
         role: MemberRole::Voter,
     };
-    let members =
-        Members { nodes: (1..=nodes).map(member).collect(), feature_level: graven_replica::membership::NEWEST_LEVEL };
+    let members = Members { nodes: (1..=nodes).map(member).collect(), feature_level };
     let body = Body::from_chunks(vec![members.encode().unwrap_or_default().into()]);
     let crc = body.crc();
     let spec = HeaderSpec { kind: Kind::Membership, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };

@@ -38,6 +38,7 @@ pub(crate) mod stream_sets;
 pub(crate) mod streams;
 pub(crate) mod tellers;
 pub mod trace;
+pub(crate) mod upgrade;
 pub(crate) mod work;
 pub(crate) mod workload;
 #[cfg(test)]
@@ -112,7 +113,7 @@ pub fn run(seed: u64, settings: &Settings) -> Outcome {
         6..9 => 5,
         _ => 7,
     });
-    let mut cluster = Cluster::new(seed, nodes, profile, Trace::new(settings.trace));
+    let mut cluster = Cluster::new(seed, nodes, upgrade::maybe_old(seed, profile), Trace::new(settings.trace));
     let ended = catch_unwind(AssertUnwindSafe(|| {
         if profile.has_cold_copy() {
             let lost = Cluster::new(seed, nodes, profile, Trace::new(TraceTo::Nothing));

@@ -79,6 +79,8 @@ pub struct Node {
     pub(crate) needs_state: LogOffset,
     /// The operator's mark that the disk is a cold copy.
     pub(crate) cold_copy: Option<ColdCopy>,
+    /// The highest feature level that its next process knows.
+    pub(crate) known_level: u32,
     /// End of the current pause of the process.
     pub paused_until: u64,
     /// End of the current stall of the disk.
@@ -171,10 +173,11 @@ impl Node {
         Node::of_cluster(CLUSTER, id, seed, first)
     }
 
-    /// Adapts the share of machines to the run with `seed`. Once the log is trimmed, a change of
-    /// voters needs a majority of machines, if there was ever one. So a run that has both trims and
-    /// changes has either mostly machines or none.
+    /// Adapts the feature level and the share of machines to the run with `seed`. Once the log is
+    /// trimmed, a change of voters needs a majority of machines, if there was ever one. So a run
+    /// that has both trims and changes has either mostly machines or none.
     pub(crate) fn in_run(mut self, seed: u64, profile: &Profile) -> Node {
+        self.known_level = profile.first_level;
         if profile.member_us > 0 && profile.trim_us > 0 {
             self.machine_chance = if Rng::new(!seed).chance(300) { 750 } else { 0 };
         }
@@ -202,6 +205,7 @@ impl Node {
             states: StatesKept::default(),
             needs_state: LogOffset::ZERO,
             cold_copy: None,
+            known_level: graven_protocol::FEATURE_LEVEL,
             paused_until: 0,
             hangs_until: 0,
             slow_sync_us: 0,
@@ -276,6 +280,7 @@ impl Node {
         let mut replica = Replica::new(config, &restored, behind.cloned().map(Ok::<_, FoundError>), clock.now(now_us))
             .map_err(|error| StartError::Read(error.0))?;
         replica.use_background();
+        replica.knows_level(self.known_level);
         if let Some(copy) = self.cold_copy {
             replica.started_from(copy);
         }

@@ -46,11 +46,13 @@ impl Cluster {
         }
 
         self.schedule_faults();
+        self.maybe_upgrade(steps)?;
         while self.stats.steps < steps {
             self.step()?;
         }
         self.heal();
         self.settle()?;
+        self.check_level()?;
         if self.profile.schedule_us > 0 {
             self.move_all_scheduled()?;
         }

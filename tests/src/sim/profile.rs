@@ -100,6 +100,8 @@ pub struct Profile {
     /// Whether all appends are single records of nearly one size, so that an entry often ends where
     /// the one that it replaces did.
     pub tiny: bool,
+    /// The feature level of the first entry.
+    pub first_level: u32,
     /// Counters that this profile must increase, in addition to those of every run.
     pub promises: &'static [Counter],
 }
@@ -142,6 +144,7 @@ impl Profile {
         client_loss: 0,
         pace: 1,
         tiny: false,
+        first_level: graven_protocol::FEATURE_LEVEL,
         promises: &[],
     };
     /// Nodes crash and restart; six in ten lose unsynced sectors.
@@ -480,6 +483,7 @@ impl Profile {
         slow_lives: 60,
         pace: 1,
         tiny: false,
+        first_level: graven_protocol::FEATURE_LEVEL,
         promises: &[
             Counter::TORN_WRITES,
             Counter::FAILED_SYNCS,
@@ -606,6 +610,16 @@ impl Profile {
         Profile::DISTANT,
         Profile::LASTING,
     ];
+
+    /// Whether a run has other phases than faults and healing.
+    pub(crate) fn has_own_phases(&self) -> bool {
+        self.is_distant()
+            || self.has_lasting_faults()
+            || self.has_hand_overs()
+            || self.has_small_disks()
+            || self.has_slow_disks()
+            || self.has_cold_copy()
+    }
 
     pub(crate) fn is_distant(&self) -> bool {
         self.name == Profile::DISTANT.name

@@ -10,16 +10,15 @@ pub(crate) mod target;
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RECORD_HEADER_BYTES, RecordError};
 use graven_net::server::{Ack, Caller, ErrorCode, Failure};
 use graven_net::text_file;
-use graven_node::handle::{Admitted, RetryPolicy, WriteError, client_error};
+use graven_node::handle::{Admitted, RetryPolicy, WriteError};
 use graven_node::render::input::InputFormat;
-use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::group_header::Dedup;
+use graven_protocol::locks::LOCK_BIT;
 use graven_protocol::partitioner::partition_for_key;
 use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::record_meta::limited_bytes;
-use graven_replica::Rejection;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use hyper::Response;
 use hyper::body::Incoming;
@@ -73,10 +72,7 @@ pub(crate) async fn answer(
         return Ok(with_warning(response, warning));
     }
 
-    let fence = match request.lock {
-        Some(fence) => Some(by.node.under_lock(fence).await?),
-        None => None,
-    };
+    let fence = request.lock.map(|fence| fence | LOCK_BIT);
     let spec = GroupHeaderSpec { fence, ..request.spec(by, None, &received.bytes) };
     let group = request.undivided_records(&received.bytes, false)?.finish(spec);
     if request.wants_receipt {
@@ -115,7 +111,7 @@ impl<'a> LogAppend<'a> {
         Ok(LogAppend {
             expected_offset: query.number("expect")?,
             lock: query.number("lock")?,
-            wants_receipt: wants_receipt(by, query)?,
+            wants_receipt: wants_receipt(query)?,
             idempotency_key: idempotency_key(parts)?,
             sequenced: Sequenced::of(by, parts, query)?,
             when: When::of(query)?,
@@ -200,13 +196,11 @@ pub(crate) fn offsets(ack: &Ack) -> Response<Body> {
     json_response(&format_args!("{{\"first\":{},\"last\":{}}}", ack.first, ack.last))
 }
 
-/// Parses the query parameter `receipt=true`. Fails before the append if the cluster cannot issue
-/// receipts.
-pub(crate) fn wants_receipt(by: &Admitted, query: &mut Query) -> Result<bool, HttpError> {
+/// Parses the query parameter `receipt=true`.
+pub(crate) fn wants_receipt(query: &mut Query) -> Result<bool, HttpError> {
     match query.take("receipt").as_deref() {
         None | Some("false") => Ok(false),
-        Some("true") if by.node.audits() => Ok(true),
-        Some("true") => Err(client_error(Rejection::Level { needed: AUDIT_LEVEL }).into()),
+        Some("true") => Ok(true),
         Some(other) => Err(HttpError::usage(format!("receipt is {other:?}, it must be true or false"))),
     }
 }

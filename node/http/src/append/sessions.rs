@@ -7,7 +7,6 @@
 
 use graven_net::server::{ErrorCode, Failure, Request, Response as NodeResponse};
 use graven_node::handle::Admitted;
-use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_protocol::transactions::Retry;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use hyper::Response;
@@ -24,16 +23,6 @@ use crate::request::query::Query;
 pub(crate) async fn open(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     by.may_write()?;
     Query::of(parts)?.finish()?;
-
-    let has_sessions = || by.node.members().borrow().feature_level >= SHARED_SESSIONS_LEVEL;
-    if !has_sessions() {
-        by.catch_up().await?;
-    }
-    // Answer 404, like older nodes that lack this route, so that callers need only one fallback.
-    if !has_sessions() {
-        let message = format!("append sessions need feature level {SHARED_SESSIONS_LEVEL}; send an Idempotency-Key");
-        return Err(Failure::refused(ErrorCode::NotFound, message).into());
-    }
 
     match by.request(&Request::OpenSession).await? {
         NodeResponse::SessionOpened { session } => {

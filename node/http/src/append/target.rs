@@ -213,11 +213,6 @@ impl Target {
         if let Kind::Partition(number @ 1..) = self.kind {
             return Err(missing_partition(&self.name, number, 0).into());
         }
-        // A new stream begins at offset 0. Check the expected offset here, because a leader below
-        // feature level 14 would create the stream without that check.
-        if request.expected_offset.is_some_and(|expected| expected > 0) {
-            return Err(client_error(Rejection::Conflict { next_offset: 0 }).into());
-        }
 
         let CreateForAppend { stream, append } =
             CreateForAppend::new(&self.name, self.first_append(by, request, body)?);

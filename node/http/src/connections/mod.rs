@@ -281,7 +281,7 @@ fn draining(mut response: Response<Body>, version: Version, drain: Drain) -> Res
 }
 
 fn origin_of(port: &HttpPort, peer: &Peer, headers: &HeaderMap) -> Option<Origin> {
-    let origin = peer.origin.filter(|_| port.node.get().is_some_and(|node| node.audits()))?;
+    let origin = peer.origin?;
     let token = headers.get(AUTHORIZATION).filter(|_| !port.config.plain).and_then(|header| digest_of(header).ok());
     Some(Origin { credential: token.map_or(origin.credential, Credential::Token), ..origin })
 }

@@ -83,7 +83,7 @@ const NODE_ALARMS = [
   (node) => node.certificate_warning && [
     `Renew a certificate: ${node.certificate_warning}.`,
     "Get a new one from its authority, or make one:", `graven certs renew ${node.name} --dir DIR`],
-  // Nodes of earlier versions do not judge their certificates.
+  // A node under repair does not judge its certificates.
   (node) => !node.first_certificate_expires &&
     Date.parse(node.certificate_expires) - (node.clock_ms ?? Date.now()) < 30 * DAY_MS && [
     `The certificate of ${node.name} is valid until ${node.certificate_expires.slice(0, 10)} only.`,

@@ -110,7 +110,7 @@ pub(crate) async fn answer(
     match parts.method {
         Method::POST => {
             conditions = Conditions { offset: query.number("expect")?, lock: query.number("lock")? };
-            has_receipt = wants_receipt(by, &mut query)?;
+            has_receipt = wants_receipt(&mut query)?;
         }
         Method::DELETE => query.add_form(port, by, parts, body).await?,
         _ => {}

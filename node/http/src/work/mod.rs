@@ -11,7 +11,6 @@ use graven_node::handle::Admitted;
 use graven_node::render::range::{From, parse_from};
 use graven_node::render::topic_work::{add_partition, json_info, json_listed, json_offsets};
 use graven_node::render::{RecordId, json_listed_cursor, json_task};
-use graven_protocol::levels::STAMP_LEVEL;
 use graven_protocol::positions::{CheckPosition, ReadSource};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{DescribeTopicCursor, ManageTopicCursor, TakenFromTopic, TopicManagement};
@@ -125,8 +124,7 @@ pub(crate) async fn cursor(
             created => created?,
         };
         let mut response = json_response(&json!({"offsets": offsets}));
-        // Clients send the id back, which a node below this level may refuse.
-        if let Some(id) = id.filter(|_| by.node.members().borrow().feature_level >= STAMP_LEVEL) {
+        if let Some(id) = id {
             response.headers_mut().insert("graven-stream-id", id.into());
         }
         return Ok(response);

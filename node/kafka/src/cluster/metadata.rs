@@ -5,15 +5,14 @@ use std::sync::Arc;
 
 use graven_net::tls::Access;
 use graven_protocol::topics::Settings;
-use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_replica::features::streams::table::Stream;
 
 use super::brokers::Cluster;
 use crate::connection::session::{Lookup, Session, is_internal_name, is_topic_name};
 use crate::errors::{Code, Error};
+use crate::topics;
 use crate::topics::ids::TopicId;
 use crate::wire::{Decoded, Reader, Writer};
-use crate::{topics, transactions};
 
 /// The key type with which a `FindCoordinator` request asks for a consumer group's coordinator.
 const GROUP: i8 = 0;
@@ -170,11 +169,9 @@ pub(crate) async fn find_coordinator(session: &Session, from: &mut Reader<'_>, t
     let kind = from.since(1, Reader::i8)?.unwrap_or(GROUP);
     let keys = from.since(4, |from| from.values(Reader::string))?;
 
-    let found = if kind == GROUP || kind == TRANSACTION && transactions::are_enabled(session) {
+    let found = if kind == GROUP || kind == TRANSACTION {
         let leader = session.port.brokers.cluster(&session.port.node).await.leader;
         leader.ok_or_else(|| Code::CoordinatorNotAvailable.because("no node with a Kafka port leads"))
-    } else if kind == TRANSACTION {
-        Err(Code::UnsupportedVersion.because(format!("transactions need feature level {TRANSACTIONS_LEVEL}")))
     } else {
         Err(Code::UnsupportedVersion.because("graven coordinates only consumer groups and transactions"))
     };

@@ -21,7 +21,6 @@ use graven_net::server::Origin;
 use graven_net::tls::{Drain, Port, PortTls, Trusted, UnixTime, Verified};
 use graven_net::{open_files, task};
 use graven_node::handle::{BudgetCharge, OwnerOnly, is_refusal};
-use graven_protocol::topics::KAFKA_LEVEL;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -56,7 +55,6 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
 
     let login_slots = Arc::new(Semaphore::new(port.node.config().limits.connections));
     let owner_only = OwnerOnly::of(port.node.config());
-    let mut has_logged_level = false;
     loop {
         let Ok((mut stream, address)) = listener.accept().await else {
             // Accepting usually fails because the process has reached its limit of open files.
@@ -68,13 +66,6 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
         // response.
         let _ = stream.set_zero_linger();
 
-        if port.node.members().borrow().feature_level < KAFKA_LEVEL {
-            if !has_logged_level {
-                has_logged_level = true;
-                info!("Kafka clients are refused until the cluster is at feature level {KAFKA_LEVEL}");
-            }
-            continue;
-        }
         if open_files::is_reserved(&stream) {
             let message = "the node is near its limit of open files; raise LimitNOFILE or ulimit -n";
             log_end(&port, address, &io::Error::new(io::ErrorKind::QuotaExceeded, message));

@@ -230,8 +230,7 @@ async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Te
 /// Writes all consumer groups named `name` to the log. There can be several, because each
 /// restricted caller gets its own. The write is made on behalf of the owner of the group `changed`.
 fn store<'a>(port: &'a KafkaPort, name: String, teams: &Teams, changed: &Group) -> impl Future<Output = ()> + use<'a> {
-    let level = port.node.members().borrow().feature_level;
-    let change = teams.encode(level).map(|members| GroupChange::Members(changed.protocol_type.clone(), members));
+    let change = teams.encode().map(|members| GroupChange::Members(changed.protocol_type.clone(), members));
     let revisions: Vec<u64> = teams.groups().map(Group::revision).collect();
     let service = port.node.admit(Caller::new(changed.owner.name.as_str(), Role::Read));
 

@@ -1,11 +1,10 @@
 //! `JoinGroup`, `SyncGroup`, `Heartbeat` and `LeaveGroup`; their rules are in [`crate::groups`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use graven_protocol::levels::TEAMS_LEVEL;
 use graven_replica::features::groups::stored::Protocol;
 
-use super::commits::{CommittedPartitions, partitions_of};
+use super::commits::partitions_of;
 use super::teams::is_visible;
 use crate::connection::session::Session;
 use crate::errors::Code;
@@ -167,17 +166,8 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
 /// separate group with the same name. The two groups would share their offsets. The join must
 /// follow this check without an `await` in between.
 async fn check_rivals(session: &Session, name: &str, topics: Option<Vec<&str>>) -> Result<(), Code> {
-    let has_teams = session.port.node.members().borrow().feature_level >= TEAMS_LEVEL;
-    let CommittedPartitions { topics: committed, may_see_all } =
-        if has_teams && topics.is_some() { Default::default() } else { partitions_of(session, name).await? };
+    let committed = if topics.is_some() { BTreeMap::new() } else { partitions_of(session, name).await?.topics };
     let rivals = session.with_teams(name, |teams, _| Ok(teams.rivals(name, &session.service.caller)))?;
-
-    // At older feature levels, all callers that use a group name share one group. So refuse a
-    // restricted caller if the group is another caller's, even if it has offsets but no members.
-    let is_foreign = session.service.caller.scope.is_some() && committed.is_empty() && !may_see_all;
-    if !has_teams && (is_foreign || !rivals.is_empty()) {
-        return Err(Code::GroupAuthorizationFailed);
-    }
 
     let topics = topics.unwrap_or_else(|| committed.keys().map(String::as_str).collect());
     let mut allowed = topics.into_iter().filter(|topic| session.service.check_offsets(name, topic).is_ok());

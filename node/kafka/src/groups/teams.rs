@@ -53,9 +53,9 @@ impl Teams {
 
     /// Encodes the groups that have members, in as much detail as the size limit allows; `None` if
     /// even the least detailed form is too large. If no group has members, encodes only the highest
-    /// generation number, provided that the cluster's feature level (`level`) supports this.
-    pub(crate) fn encode(&self, level: u32) -> Option<Vec<u8>> {
-        if level >= stored::LAST_GENERATION_LEVEL && self.groups().all(|group| group.members.is_empty()) {
+    /// generation number.
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        if self.groups().all(|group| group.members.is_empty()) {
             return self.groups().map(|group| group.generation).max().map(stored::encode_last_generation);
         }
 
@@ -164,7 +164,6 @@ impl Rivals<'_> {
 mod tests {
     use std::collections::HashMap;
 
-    use graven_protocol::levels::TEAMS_LEVEL;
     use graven_replica::features::groups::stored::Protocol;
     use graven_replica::features::groups::table::MEMBERS_BYTES_MAX;
 
@@ -189,19 +188,18 @@ mod tests {
     /// group, returns the size of the member's metadata and the result of a heartbeat in the old
     /// generation.
     fn resumed(teams: Vec<Team>) -> Vec<(usize, Result<(), Code>)> {
-        let mut teams = Teams::resume(&Teams(teams).encode(TEAMS_LEVEL).expect("fits"), 0).expect("valid");
+        let mut teams = Teams::resume(&Teams(teams).encode().expect("fits"), 0).expect("valid");
         teams.groups_mut().map(|group| (group.members[0].first_metadata().len(), group.heartbeat(CLAIM, 0))).collect()
     }
 
     #[test]
-    fn a_group_without_members_stores_its_generation_only_if_all_nodes_understand_it() {
+    fn a_group_without_members_stores_only_its_generation() {
         let mut teams = Teams(vec![team(1, 1)]);
         teams.0[0].group.leave(CLAIM, 3000).expect("a member");
 
-        let bytes = teams.encode(stored::LAST_GENERATION_LEVEL).expect("small");
+        let bytes = teams.encode().expect("small");
         assert_eq!(stored::decode_last_generation(&bytes), Some(2));
         assert!(stored::decode(&bytes).is_none());
-        assert_eq!(teams.encode(stored::LAST_GENERATION_LEVEL - 1), Some(Vec::new()));
     }
 
     #[test]

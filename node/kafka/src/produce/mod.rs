@@ -15,7 +15,6 @@ use std::time::Duration;
 use graven_frame::Group;
 use graven_net::server::Ack;
 use graven_node::handle::{Appending, BudgetCharge, WriteError, check_json, is_json_type};
-use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::topics::PARTITIONS_MAX;
 use graven_replica::StreamOffset;
 use graven_replica::features::producers::OLDEST_BIT;
@@ -231,7 +230,6 @@ impl Produced {
     /// are large or memory is short.
     async fn start(&mut self, session: &Session, transaction: Option<&str>, checked: Vec<Checked<'_>>) {
         let mut unit = Unit::default();
-        let level = session.port.node.members().borrow().feature_level;
         let transaction = transaction.filter(|_| checked.iter().any(|checked| checked.batch.is_transactional));
 
         for Checked { batch, stream, topic, sent } in checked {
@@ -249,12 +247,6 @@ impl Produced {
             }
 
             match decode(session, batch, &stream, &topic) {
-                // Refuse this one batch here. Otherwise a follower that forwards it to the leader
-                // would refuse all batches that were submitted with it.
-                Ok(group) if group.has_large_meta() && level < LARGE_META_LEVEL => {
-                    let why = format!("key and headers above 64 KiB need feature level {LARGE_META_LEVEL}");
-                    self.results[sent.at] = Some(Err(Code::MessageTooLarge.because(why)));
-                }
                 Ok(group) => {
                     unit.bytes += group.body().len() + APPEND_BYTES;
                     unit.groups.push(group);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use graven_net::wall_clock::now_ms;
 use graven_node::handle::NodeHandle;
-use graven_protocol::archive::{CLEANUP_POLICY, PACKED_LEVEL};
+use graven_protocol::archive::CLEANUP_POLICY;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::topics::Settings;
 
@@ -45,8 +45,7 @@ pub(crate) struct SettingLimits {
 impl SettingLimits {
     pub(crate) fn of(node: &NodeHandle) -> SettingLimits {
         let majority = voters(&node.members().borrow()).len() / 2 + 1;
-        let compacts_by_age =
-            node.config().archive.after.is_some() && node.members().borrow().feature_level >= PACKED_LEVEL;
+        let compacts_by_age = node.config().archive.after.is_some();
         SettingLimits { record_bytes: node.config().limits.max_record_bytes, majority, compacts_by_age }
     }
 
@@ -78,7 +77,7 @@ impl SettingLimits {
                 Err(format!("a record is acknowledged when a majority has it, which is {}", self.majority))
             }
             "max.compaction.lag.ms" if number != i64::MAX as u64 && !self.compacts_by_age => {
-                Err(format!("that needs feature level {PACKED_LEVEL}, and an archive.after other than \"never\""))
+                Err("that needs an archive.after other than \"never\"".to_owned())
             }
             "remote.storage.enable" if value.eq_ignore_ascii_case("true") => {
                 Err("graven has no remote storage".to_owned())

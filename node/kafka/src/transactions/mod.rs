@@ -19,7 +19,6 @@ pub(crate) mod end_order;
 use std::io;
 
 use graven_net::tls::Access;
-use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_replica::features::groups::commands::is_group_name;
 use graven_replica::features::staged::table::Listed;
 use graven_replica::features::staged::{Action, ID_BYTES_MAX, ProducerEpoch};
@@ -50,12 +49,6 @@ const KAFKA_STATES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
-/// Whether all nodes support transactions. Until they do, clients are told that transactions are
-/// unsupported.
-pub(crate) fn are_enabled(session: &Session) -> bool {
-    session.port.node.members().borrow().feature_level >= TRANSACTIONS_LEVEL
-}
-
 /// Reads a producer id and an epoch. Negative values match no producer.
 fn read_producer(from: &mut Reader<'_>) -> Decoded<ProducerEpoch> {
     Ok(ProducerEpoch { id: from.i64()?.cast_unsigned(), epoch: from.i16()?.cast_unsigned() })
@@ -64,9 +57,7 @@ fn read_producer(from: &mut Reader<'_>) -> Decoded<ProducerEpoch> {
 /// Checks that this node can serve the caller's requests about the transactional id `id`. Returns
 /// the term in which this node leads.
 fn check_coordinator(session: &Session, id: &str) -> Result<u64, Code> {
-    if !are_enabled(session) {
-        Err(Code::UnsupportedVersion)
-    } else if session.service.may_write().is_err() {
+    if session.service.may_write().is_err() {
         Err(Code::TransactionalIdAuthorizationFailed)
     } else if !(1..=ID_BYTES_MAX).contains(&id.len()) {
         Err(Code::InvalidRequest)

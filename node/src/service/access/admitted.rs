@@ -11,17 +11,17 @@ use graven_net::server::{
     Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
     operation_at, request_at,
 };
-use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
+use graven_protocol::operation::{Operation, Semantics};
 use graven_protocol::positions::ReadSource;
 use graven_protocol::reason::Numbering;
 use graven_protocol::streams::StreamInfo;
 use graven_protocol::transactions::{Committed, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{Action, operation, role_needed};
-use graven_replica::{LogOffset, Replica};
+use graven_replica::LogOffset;
 
 use crate::handle::NodeHandle;
-use crate::requests::ask::{check_level, inspect, read_index, retry_until_leader};
+use crate::requests::ask::{read_index, retry_until_leader};
 use crate::requests::write_error::WriteError;
 use crate::service::leader::{LEADER_WAIT, Leader, RetryPolicy, at_leader};
 use crate::service::read::client_feed::ClientFeed;
@@ -137,9 +137,6 @@ impl Admitted {
                 Semantics::AtMostOnce => RetryPolicy::IfRefused,
             };
 
-            // Refuse early if the leader may be too old for this request. An old leader would close
-            // the QUIC stream without an answer, and the client would not know the outcome.
-            check_level(node.log.members.borrow().feature_level, OPERATIONS_LEVEL)?;
             let attempt = |leader| async move {
                 let Leader::There(streams, leader) = leader else {
                     let _turn = node.clients.limits.turn(caller).await;

@@ -16,7 +16,7 @@ use graven_net::task;
 use graven_net::tls::{Credentials, Role, Scope};
 use graven_net::wall_clock::now_ms;
 use graven_protocol::TokenInfo;
-use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
+use graven_protocol::audit::{AuditEvent, ReadAudit, RecordEvent, Removed};
 use graven_protocol::operation::seal;
 use graven_protocol::stream_retention::{Keep, StreamChanges};
 use graven_replica::features::audit::table::AuditCommand;
@@ -246,9 +246,6 @@ async fn keep_recording(log: Weak<ReplicatedLog>, event: AuditEvent, _pending: P
 }
 
 async fn record(log: &ReplicatedLog, event: &AuditEvent) -> Result<(), Failure> {
-    if log.members.borrow().feature_level < AUDIT_LEVEL {
-        return Ok(());
-    }
     let caller = &Caller::new(NODE, Role::Admin);
     let envelope = &seal(&RecordEvent(event.clone()))?;
     let attempt = |leader| async move {

@@ -13,11 +13,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use graven_frame::Group;
 use graven_net::lock::lock;
-use graven_net::server::{Ack, Caller, ErrorCode, Failure, ForwardedAppends, GroupSender, Rejection};
+use graven_net::server::{Ack, Caller, ForwardedAppends, GroupSender, Rejection};
 use graven_net::task;
-use graven_protocol::levels::FORWARD_LEVEL;
 use graven_protocol::reason::Numbering;
-use graven_protocol::record_meta::check_large_meta;
 use graven_raft::NodeId;
 use tokio::sync::{Notify, mpsc};
 
@@ -86,21 +84,6 @@ impl AppendForwarder {
         numbering: Numbering,
         reply: UnitReply,
     ) -> BoxFuture<'static, ()> {
-        if node.log.members.borrow().feature_level < FORWARD_LEVEL {
-            let message =
-                "the cluster is being upgraded, and followers cannot forward appends yet; send it to the leader";
-            reply.fail(&Failure::refused(ErrorCode::Unavailable, message));
-            return Box::pin(async {});
-        }
-        // Refuse records with large metadata here, unless all nodes support them. A leader with
-        // older software would close the network stream without an answer.
-        if groups.iter().any(Group::has_large_meta)
-            && let Err(failure) = check_large_meta(node.log.members.borrow().feature_level)
-        {
-            reply.fail(&failure);
-            return Box::pin(async {});
-        }
-
         let queue = self.stream(node, leader, caller);
         Box::pin(async move {
             let _turn = queue.turn.lock().await;

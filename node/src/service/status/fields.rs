@@ -1,7 +1,8 @@
 //! Status fields that nodes report by name.
 //!
 //! To add a field, declare it in [`FIELDS`]; nothing else is needed. `graven status` prints it in
-//! JSON and, if it has a heading, in the table. The field is `null` for nodes of earlier versions.
+//! JSON and, if it has a heading, in the table. The field is `null` for a node that does not know
+//! it.
 //!
 //! Fields that predate this mechanism are members of
 //! [`NodeStatus`](graven_protocol::NodeStatus), whose wire format cannot change.

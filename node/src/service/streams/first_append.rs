@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use graven_net::server::{Caller, ErrorCode, Failure, Request, Response};
+use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
-use graven_protocol::first_append::{CreateForAppend, FIRST_APPEND_LEVEL, FirstAppend, Identity, UndoCreation};
+use graven_protocol::first_append::{CreateForAppend, FirstAppend, Identity, UndoCreation};
 use graven_protocol::operation::{self, Operation as _};
-use graven_protocol::stream_retention::{CreateStream, StreamRetention};
+use graven_protocol::stream_retention::CreateStream;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::features::streams::first_append::Creation;
 use graven_replica::{Answer, Rejection};
@@ -38,22 +38,12 @@ impl Admitted {
         append: Option<FirstAppend>,
     ) -> BoxFuture<'_, Result<(u64, bool), WriteError>> {
         Box::pin(async move {
-            let level = self.node.members().borrow().feature_level;
-            if let Some(append) = append.filter(|_| level >= FIRST_APPEND_LEVEL) {
+            if let Some(append) = append {
                 let envelope = operation::seal(&CreateForAppend { stream, append })?;
                 let reply = self.run_sealed(envelope, CreateForAppend::SEMANTICS).await?;
                 return Ok(operation::decode_reply::<CreateForAppend>(&reply)??);
             }
-            if stream.retention != StreamRetention::default() {
-                return Ok(self.run(&stream).await?);
-            }
-
-            // Use the old request type, which nodes of earlier versions understand too.
-            let CreateStream { name, attributes, is_closed, source, .. } = stream;
-            match self.request(&Request::CreateStream { name, attributes, is_closed, source }).await? {
-                Response::StreamOpened { id, is_new } => Ok((id, is_new)),
-                other => Err(Failure::unexpected(&other).into()),
-            }
+            Ok(self.run(&stream).await?)
         })
     }
 }

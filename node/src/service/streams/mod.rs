@@ -20,7 +20,7 @@ use graven_protocol::stream_retention::{
     CreateStream, DescribeFront, DescribeLocalStream, DescribeStream, Keep, LogFront, SetStream, StreamChanges,
     StreamDetails, StreamRetention, TrimStream,
 };
-use graven_protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
+use graven_protocol::streams::{StreamAttributes, StreamInfo};
 use graven_replica::features::streams::table::{NewStream, StreamCommand};
 use graven_replica::{Answer, Replica, StreamOffset};
 
@@ -31,7 +31,7 @@ use super::access::rights::check_create;
 use super::operations::execute::{Change, Execute, Target};
 use super::storage::trim_times::last_in_stream;
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::requests::ask::{check_level, inspect, inspect_linearizable, page_of, read_index, submit};
+use crate::requests::ask::{inspect, inspect_linearizable, page_of, read_index, submit};
 use crate::requests::refused::Refused;
 
 /// Approximate size limit of one page of a stream listing. The last stream on a page may exceed the
@@ -195,9 +195,6 @@ pub(super) async fn info(log: &ReplicatedLog, caller: &Caller, name: &str) -> Re
 /// Information on a stream from this node's local state, which may be outdated.
 pub(super) async fn seen(log: &ReplicatedLog, caller: &Caller, name: &str) -> Result<Option<StreamInfo>, Failure> {
     let found = find_stream(log, caller, name, Access::Read).await?;
-    if found.is_none() {
-        inspect(log, |replica| check_level(replica.feature_level(), STREAMS_LEVEL)).await??;
-    }
     Ok(found.map(|stream| stream.info.clone()))
 }
 
@@ -211,11 +208,10 @@ pub(super) async fn list(
 ) -> Result<Response, Failure> {
     let reach = Reach::of(caller);
     let page = move |replica: &Replica| {
-        check_level(replica.feature_level(), STREAMS_LEVEL)?;
         let size = |info: &StreamInfo| info.name.len() + info.attributes.content_type.len() + NUMBERS_BYTES;
         let found = reach.list(replica.streams(), Access::Read, &prefix, &after).map(|stream| stream.info.clone());
         let (streams, more) = page_of(found, PAGE_BYTES, size);
-        Ok(Response::Streams { streams, more })
+        Response::Streams { streams, more }
     };
-    inspect_linearizable(log, page).await?
+    inspect_linearizable(log, page).await
 }

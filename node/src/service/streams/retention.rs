@@ -14,7 +14,7 @@ use graven_net::lock::lock;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_net::task;
 use graven_net::wall_clock::now_ms;
-use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
+use graven_protocol::stream_retention::LogFront;
 use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
 use graven_replica::features::reports::view::TableView;
@@ -91,10 +91,6 @@ async fn keep_trimmed(
 }
 
 async fn trim_streams(log: &ReplicatedLog, storage: &Storage, has_trimmed: &mut bool) -> Result<(), Failure> {
-    if log.members.borrow().feature_level < STREAM_RETENTION_LEVEL {
-        return Ok(());
-    }
-
     let due = ask(log, |replica, now, request| replica.due_streams(now, request, STREAMS_AT_ONCE)).await?;
     let due = due.typed::<DueStreams>()?;
     let reader = storage.records.clone();

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
-use graven_protocol::levels::STAMP_LEVEL;
 use graven_protocol::partitioner::{FindPartitions, FoundPartitions};
 use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
 use graven_protocol::streams::StreamAttributes;
@@ -63,10 +62,6 @@ impl Execute for CreateOnce {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<bool, Refused> {
         let log = &context.log;
-        if log.members.borrow().feature_level < STAMP_LEVEL {
-            return Err(Failure::unknown_request().into());
-        }
-
         let CreateOnce { topic, is_compacted, nonce } = self;
         let topic = if is_compacted { compacted(topic) } else { topic };
         let answer = if topic.partitions == 1 && topic.settings.is_empty() {

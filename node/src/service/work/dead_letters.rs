@@ -17,7 +17,6 @@ use graven_net::tls::Role;
 use graven_protocol::group_header::Fence;
 use graven_protocol::reason::Reason;
 use graven_protocol::record_fields::{Headers, RecordFields};
-use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, StreamHead};
 use graven_protocol::work::{DEAD_LETTER_PRODUCER, WorkRecord, dead_letter_stream};
@@ -192,8 +191,7 @@ async fn letter(
     }
 
     let (own, payload) = record.map(|record| (record.meta, record.payload)).unwrap_or_default();
-    let takes_large = log.members.borrow().feature_level >= LARGE_META_LEVEL;
-    let large_room = if takes_large { MAX_RECORD_BYTES - payload.len() } else { 0 };
+    let large_room = MAX_RECORD_BYTES - payload.len();
     Ok(Letter { meta: with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload })
 }
 

@@ -68,13 +68,6 @@ impl Scope {
         Ok(())
     }
 
-    /// Whether a prefix or cursor name in this scope ends with the wildcard `*`. A final `*` is
-    /// never literal.
-    #[must_use]
-    pub fn has_wildcard(&self) -> bool {
-        self.items().any(|(_, text)| text.ends_with('*'))
-    }
-
     /// Whether the scope covers a key, lock or election.
     #[must_use]
     pub fn allows(&self, name: &str, access: Access) -> bool {

@@ -62,28 +62,7 @@ impl Placed {
 }
 
 impl Sessions {
-    /// Encodes the session table with fixed-width integers; see `snapshot/FORMAT.md`. The table
-    /// must contain no uncommitted entries.
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.extend(self.fence.to_le_bytes());
-        out.extend((self.table.len() as u32).to_le_bytes());
-
-        let ids: BTreeSet<u64> = self.table.keys().copied().collect();
-        for (id, session) in ids.into_iter().filter_map(|id| Some((id, self.table.get(&id)?))) {
-            for number in [id, session.last_sequence, session.active_at.0] {
-                out.extend(number.to_le_bytes());
-            }
-            out.extend((session.results.len() as u32).to_le_bytes());
-            for placed in &session.results {
-                let Placed { sequence, index, first, count, term, timestamp_ms } = *placed;
-                for number in [sequence, index.0, first, u64::from(count), term, timestamp_ms] {
-                    out.extend(number.to_le_bytes());
-                }
-            }
-        }
-    }
-
-    /// Decodes the output of [`Sessions::encode`].
+    /// Decodes the table with fixed-width integers that states of the versions 1 and 2 have.
     pub(crate) fn decode(from: &mut Fields<'_>) -> Result<Sessions, TableError> {
         let mut sessions = Sessions { fence: from.u64().ok_or(Malformed)?, ..Sessions::default() };
         let count = from.u32().ok_or(Malformed)? as usize;

@@ -1,14 +1,11 @@
 //! The log entry that opens a session, and the id that the session gets.
 //!
 //! The upper part of a session id is a tag that identifies the client, or 0. The lower part is
-//! random from the feature level [`RANDOM_IDS_LEVEL`] on, and the entry's index below that level.
-//! Random ids are safer, because indexes repeat when all nodes go back to older copies of their
-//! disks. A client that kept running would then append in the session of another client, and get
-//! that client's results.
+//! random, because indexes repeat when all nodes go back to older copies of their disks. A client
+//! that kept running would then append in the session of another client, and get that client's
+//! results. Stored entries may lack the random part, and their index is then used instead.
 
 use graven_protocol::SESSION_TAG_SHIFT;
-use graven_protocol::levels::RANDOM_IDS_LEVEL;
-use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_raft::Index;
 
 use super::{Eviction, Sessions};
@@ -29,25 +26,23 @@ pub(crate) struct Opening {
 }
 
 impl Opening {
-    /// Builds the entry at `index`, which opens a session. `tag` identifies the client, and becomes
-    /// the upper bits of the session id.
+    /// Builds the entry at `index`, which opens a session, and its body. `tag` identifies the
+    /// client, and becomes the upper bits of the session id.
     ///
-    /// A random id is derived from `seed`, and differs from the ids of all open `sessions`. `seed`
+    /// The id is derived from `seed`, and differs from the ids of all open `sessions`. `seed`
     /// must not repeat, even after the nodes are restored from older copies of their disks.
-    pub(crate) fn new(sessions: &Sessions, feature_level: u32, tag: u32, index: Index, seed: u64) -> Opening {
-        let rule = if feature_level >= SHARED_SESSIONS_LEVEL { rule_of(tag) } else { Eviction::Global };
-        if feature_level < RANDOM_IDS_LEVEL {
-            return Opening { tag, rule, nonce: None };
-        }
-
+    pub(crate) fn draw(sessions: &Sessions, tag: u32, index: Index, seed: u64) -> (Opening, Vec<u8>) {
         let mut random = mix(seed) ^ index.0;
-        loop {
+        let nonce = loop {
             random = mix(random);
-            let opening = Opening { tag, rule, nonce: Some((random & NONCE_MAX).max(1)) };
-            if !sessions.table.contains_key(&opening.id(index)) {
-                return opening;
+            let nonce = (random & NONCE_MAX).max(1);
+            if !sessions.table.contains_key(&session_id(nonce, tag)) {
+                break nonce;
             }
-        }
+        };
+
+        let body = [&tags::OPEN_RANDOM.to_le_bytes()[..], &tag.to_le_bytes(), &nonce.to_le_bytes()].concat();
+        (Opening { tag, rule: rule_of(tag), nonce: Some(nonce) }, body)
     }
 
     /// The id of the session, if this entry has the index `index`.
@@ -59,19 +54,6 @@ impl Opening {
     /// id. Any other id has the index of an earlier entry.
     pub(crate) fn is_random(id: u64, used_at: Index) -> bool {
         id & NONCE_MAX >= used_at.0
-    }
-
-    pub(crate) fn encode(self) -> Vec<u8> {
-        let version = match (self.nonce, self.rule) {
-            (Some(_), _) => tags::OPEN_RANDOM,
-            (None, Eviction::ByCaller) => tags::OPEN_SHARED,
-            (None, Eviction::Global) if self.tag > 0 => tags::OPEN_TAGGED,
-            (None, Eviction::Global) => return Vec::new(),
-        };
-
-        let mut body = [version.to_le_bytes(), self.tag.to_le_bytes()].concat();
-        body.extend(self.nonce.into_iter().flat_map(u64::to_le_bytes));
-        body
     }
 
     /// Decodes the body of a `Session` entry; `None` if it is malformed or opens no session.
@@ -119,15 +101,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_level_writes_the_entry_that_its_nodes_can_read() {
-        let at_level = |level, tag| Opening::new(&Sessions::default(), level, tag, Index(9), 1);
-        assert!(at_level(6, 0).encode().is_empty());
-        assert_eq!(at_level(12, 7).encode(), [3, 0, 0, 0, 7, 0, 0, 0]);
-        assert_eq!(at_level(13, 7).encode(), [4, 0, 0, 0, 7, 0, 0, 0]);
-        assert_eq!(at_level(13, 7).id(Index(9)), 7 << 44 | 9);
+    fn stored_entries_of_every_form_are_decoded() {
+        let decoded = |body: &[u8]| Opening::decode(body).map(|opening| (opening.id(Index(9)), opening.rule));
+        assert_eq!(decoded(&[]), Some((9, Eviction::Global)));
+        assert_eq!(decoded(&[3, 0, 0, 0, 7, 0, 0, 0]), Some((7 << 44 | 9, Eviction::Global)));
+        assert_eq!(decoded(&[4, 0, 0, 0, 7, 0, 0, 0]), Some((7 << 44 | 9, Eviction::ByCaller)));
 
-        for opening in [at_level(6, 0), at_level(12, 7), at_level(13, 7), at_level(14, 0), at_level(14, 7)] {
-            assert_eq!(Opening::decode(&opening.encode()), Some(opening));
+        for tag in [0, 7] {
+            let (opening, body) = Opening::draw(&Sessions::default(), tag, Index(9), 1);
+            assert_eq!(Opening::decode(&body), Some(opening));
         }
     }
 
@@ -142,9 +124,9 @@ mod tests {
     #[test]
     fn a_random_id_differs_from_those_of_open_sessions() {
         let mut sessions = Sessions::default();
-        let first = Opening::new(&sessions, 14, 7, Index(9), 1);
+        let (first, _) = Opening::draw(&sessions, 7, Index(9), 1);
         sessions.open_as(Index(9), first.id(Index(9)), first.rule);
 
-        assert_ne!(Opening::new(&sessions, 14, 7, Index(9), 1).id(Index(9)), first.id(Index(9)));
+        assert_ne!(Opening::draw(&sessions, 7, Index(9), 1).0.id(Index(9)), first.id(Index(9)));
     }
 }

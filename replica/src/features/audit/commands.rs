@@ -2,9 +2,6 @@
 //! log, so that a log index identifies one audit event.
 
 use graven_protocol::ErrorCode;
-use graven_protocol::audit::AUDIT_LEVEL;
-use graven_protocol::levels::FAIR_EVENTS_LEVEL;
-use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 
 use super::table::{AUTHORITY_BYTES_MAX, AuditCommand, CHAIN_BYTES_MAX, EVENT_BYTES_MAX};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
@@ -17,10 +14,6 @@ pub struct AuditQueue(Waiting<AuditCommand>);
 
 impl Command for AuditCommand {
     type Queue = AuditQueue;
-
-    fn level(&self) -> u32 {
-        if matches!(self, AuditCommand::Chain(_)) { OUTSIDE_AUTHORITY_LEVEL } else { AUDIT_LEVEL }
-    }
 
     fn enqueue(self, queue: &mut AuditQueue, request: RequestId, _: Submitter) -> Result<(), Rejection> {
         let limit = match self {
@@ -56,9 +49,7 @@ impl Queue for AuditQueue {
                 draft.unlogged.push((request, Ok(Answer::of(()))));
             } else {
                 let command = match command {
-                    AuditCommand::Event(event) if leader.ctx.feature_level() >= FAIR_EVENTS_LEVEL => {
-                        AuditCommand::FairEvent(event)
-                    }
+                    AuditCommand::Event(event) => AuditCommand::FairEvent(event),
                     command => command,
                 };
                 draft.body = Some(command.encode());

@@ -48,10 +48,9 @@ pub enum AuditCommand {
     /// Adds the certificate of a certificate authority (CA), in DER encoding.
     Authority(Vec<u8>),
     /// Like `Event`, but if the audit table is full, the evicted event is the oldest one of the
-    /// client that has the most events. From feature level 9 on, the leader logs every `Event` in
-    /// this form.
+    /// client that has the most events. The leader logs every `Event` in this form.
     FairEvent(AuditEvent),
-    /// Adds a certificate chain that links this cluster to an external CA. Needs feature level 14.
+    /// Adds a certificate chain that links this cluster to an external CA.
     Chain(Chain),
 }
 

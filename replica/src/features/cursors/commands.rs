@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use graven_protocol::ErrorCode;
-use graven_protocol::levels::NAMES_LEVEL;
 
 use super::table::{CURSORS_MAX, Cursors, MOVES_MAX, Move, encode_moves, encode_owners};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
@@ -23,10 +22,6 @@ pub struct CursorQueue {
 
 impl Command for Move {
     type Queue = CursorQueue;
-
-    fn level(&self) -> u32 {
-        NAMES_LEVEL
-    }
 
     fn enqueue(self, queue: &mut CursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         check_name(self.name())?;

@@ -3,8 +3,6 @@
 use std::collections::{BTreeMap, HashSet};
 
 use graven_protocol::ErrorCode;
-use graven_protocol::levels::OUTAGE_LEVEL;
-use graven_protocol::topics::KAFKA_LEVEL;
 
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
@@ -42,10 +40,6 @@ pub fn is_group_name(name: &str) -> bool {
 
 impl Command for GroupCommand {
     type Queue = GroupQueue;
-
-    fn level(&self) -> u32 {
-        KAFKA_LEVEL
-    }
 
     fn demand(&self) -> Demand {
         Demand::Bookkeeping(size(self))
@@ -106,12 +100,11 @@ impl Queue for GroupQueue {
         let mut bytes = 0;
 
         let has_staged = |group: &str| !leader.tables.transactional_ids.latest().unstable_offsets(group).is_empty();
-        let level = leader.ctx.feature_level();
 
         while bytes < ENTRY_BYTES
             && let Some((request, (by, mut command))) = self.waiting.pop()
         {
-            place_cursors(leader.tables, &mut command, level);
+            place_cursors(leader.tables, &mut command);
             let group = latest.groups().get(&command.name);
             let is_recent = group.is_some_and(|group| group.has_members() || group.used_ms + REFRESH_MS > time_ms);
 
@@ -139,12 +132,7 @@ impl Queue for GroupQueue {
             batch.commands.push(command);
         }
 
-        // Do not expire groups while the feature level is below `OUTAGE_LEVEL`, because their idle
-        // time may then include time in which the cluster was down.
-        let may_expire = leader.ctx.no_room().is_none()
-            && leader.ctx.knows_its_term()
-            && leader.counts_idle_time
-            && level >= OUTAGE_LEVEL;
+        let may_expire = leader.ctx.no_room().is_none() && leader.ctx.knows_its_term() && leader.counts_idle_time;
         if let Some(name) = latest.groups().expired(time_ms).filter(|name| may_expire && !changed.contains(*name)) {
             batch.commands.push(GroupCommand::new(name.to_owned(), GroupChange::Delete));
         }
@@ -212,17 +200,17 @@ pub(crate) fn commit_unchecked(
 
     let change = GroupChange::Commit(offsets.iter().filter_map(kept).collect());
     let mut command = GroupCommand { name: name.to_owned(), change, owner };
-    place_cursors(tables, &mut command, leader.ctx.feature_level());
+    place_cursors(tables, &mut command);
     command
 }
 
 /// If `command` is an offset commit, writes into it the new offset of each of the group's cursors.
-fn place_cursors(tables: &Tables, command: &mut GroupCommand, level: u32) {
+fn place_cursors(tables: &Tables, command: &mut GroupCommand) {
     let GroupChange::Commit(offsets) = &mut command.change else { return };
     for (id, committed) in offsets {
         let end = tables.streams.latest(*id).map_or(StreamOffset::ZERO, |stream| stream.next_offset());
         let cursor = tables.stream_cursors.latest().get(&(*id, command.name.clone()));
-        committed.cursor = committed.next_cursor(cursor.map(|cursor| cursor.offset()), end, level);
+        committed.cursor = committed.next_cursor(cursor.map(|cursor| cursor.offset()), end);
     }
 }
 

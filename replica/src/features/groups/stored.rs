@@ -5,7 +5,6 @@
 //! name. Each restricted client is a team, and all other clients form one team. The order of the
 //! fields is part of the format; see `snapshot/FORMAT.md`, tag 8.
 
-pub use graven_protocol::levels::LAST_GENERATION_LEVEL;
 use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
@@ -95,8 +94,7 @@ pub fn encode(groups: &[StoredGroup]) -> Option<Vec<u8>> {
     }
 }
 
-/// Encodes a group without members, of which only the last generation id is stored. Needs the
-/// feature level [`LAST_GENERATION_LEVEL`].
+/// Encodes a group without members, of which only the last generation id is stored.
 #[must_use]
 pub fn encode_last_generation(generation: i32) -> Vec<u8> {
     [&[NO_MEMBERS][..], &generation.to_le_bytes()].concat()

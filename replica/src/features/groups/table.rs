@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use graven_protocol::levels::STALE_COMMITS_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use super::stored::decode_last_generation;
@@ -130,10 +129,9 @@ impl Committed {
     /// that ends at `end`. A committed offset beyond `end` comes from an earlier topic or from
     /// before a restore. Such an offset does not show that any record was read, so it must not let
     /// the retention `until-read` trim records.
-    pub(crate) fn next_cursor(&self, current: Option<StreamOffset>, end: StreamOffset, level: u32) -> StreamOffset {
+    pub(crate) fn next_cursor(&self, current: Option<StreamOffset>, end: StreamOffset) -> StreamOffset {
         let offset = StreamOffset(u64::try_from(self.offset).unwrap_or(0));
-        let is_stale = offset > end && level >= STALE_COMMITS_LEVEL;
-        if is_stale { current.unwrap_or(StreamOffset::ZERO) } else { offset.min(end) }
+        if offset > end { current.unwrap_or(StreamOffset::ZERO) } else { offset }
     }
 
     /// Upper bound of this committed offset's size in a checkpoint. The group's name is counted

@@ -44,7 +44,7 @@ pub(crate) struct IdleTime {
     uncounted_since: Option<u64>,
     /// When the last outage began. Reset to `None` once a log entry has postponed the expiry of
     /// consumer groups, workers' leases, and records that are kept for a while after they were
-    /// read. See [`OUTAGE_LEVEL`](graven_protocol::levels::OUTAGE_LEVEL).
+    /// read.
     pub(crate) outage_since: Option<u64>,
 }
 
@@ -67,6 +67,11 @@ impl IdleTime {
     /// postponed, or because no streams or keys can expire.
     pub(crate) fn counted(&mut self) {
         self.uncounted_since = None;
+    }
+
+    /// Whether this leader has logged the last outage, or found that nothing can expire.
+    pub(crate) fn is_logged(&self) -> bool {
+        self.uncounted_since.is_none() && self.outage_since.is_none()
     }
 
     /// Whether the expiry times in `tables` have been postponed by all past outages. Until then,

@@ -2,7 +2,6 @@
 //! time](crate::features::idle_time).
 
 use graven_frame::Kind;
-use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL, OUTAGE_PARTS_LEVEL};
 
 use crate::clock::timestamp;
 use crate::context::ControlEntry;
@@ -19,7 +18,7 @@ impl Replica {
     /// cursors, streams and consumer groups. Large tables need several such entries. Returns the
     /// entry's size, or 0 if no entry is due.
     pub(crate) fn propose_outage_part(&mut self, now: Now, time_ms: u64) -> usize {
-        let new = self.features.idle_time.unlogged(time_ms).filter(|_| self.ctx.feature_level() >= OUTAGE_PARTS_LEVEL);
+        let new = self.features.idle_time.unlogged(time_ms);
         let first = new.and_then(|outage| OutagePart::first(&self.tables, outage));
         let Some(part) = first.or_else(|| OutagePart::next(&self.tables, time_ms)) else { return 0 };
         if self.ctx.no_room().is_some() {
@@ -46,7 +45,7 @@ impl Replica {
         let last = self.ctx.log.last();
         let has_keys = !self.sessions.keys().is_empty();
         let due = self.features.idle_time.due(time_ms, last.timestamp_ms, self.next_end(last.timestamp_ms), has_keys);
-        let Some(excluded) = due.filter(|_| self.ctx.feature_level() >= IDLE_TIME_LEVEL) else {
+        let Some(excluded) = due else {
             self.features.idle_time.counted();
             return 0;
         };
@@ -74,7 +73,7 @@ impl Replica {
         let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
         let others =
             [stream_cursors.latest().groups().next_end(), streams.next_replay_end(last_ms), ids.latest().next_end()];
-        let others = others.into_iter().flatten().filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
+        let others = others.into_iter().flatten();
 
         // A stream whose expiry is overdue and suspended would cause an entry every second.
         let is_paused = Pause::at(&self.ctx, &self.tables, last_ms).is_some();
@@ -85,13 +84,6 @@ impl Replica {
     /// applies to consumer groups, workers' leases, and records that are kept for a while after
     /// they were read. Returns the entry's size, or 0 if no entry is due.
     pub(crate) fn propose_outage(&mut self, now: Now, time_ms: u64) -> usize {
-        if self.ctx.feature_level() < OUTAGE_LEVEL {
-            // At this feature level the log cannot record when the cluster was unavailable. So that
-            // nothing expires early, assume that it was unavailable until the level is raised.
-            self.features.idle_time.outage_since = Some(0);
-            return 0;
-        }
-
         let Some(since) = self.features.idle_time.outage_since.filter(|_| self.ctx.no_room().is_none()) else {
             return 0;
         };

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use graven_protocol::levels::KEYS_LEVEL;
-use graven_protocol::locks::LOCKS_LEVEL;
 use graven_protocol::{ErrorCode, Failure};
 
 use super::table::{
@@ -55,10 +53,6 @@ pub struct KeyQueue {
 impl Command for KeyRequest {
     type Queue = KeyQueue;
 
-    fn level(&self) -> u32 {
-        if self.change.lease.is_some() { LOCKS_LEVEL } else { KEYS_LEVEL }
-    }
-
     fn enqueue(self, queue: &mut KeyQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         KeyBatch(vec![self]).enqueue(queue, request, by)
     }
@@ -66,10 +60,6 @@ impl Command for KeyRequest {
 
 impl Command for KeyBatch {
     type Queue = KeyQueue;
-
-    fn level(&self) -> u32 {
-        self.0.iter().map(Command::level).max().unwrap_or(KEYS_LEVEL)
-    }
 
     fn enqueue(self, queue: &mut KeyQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         if !(1..=BATCH_MAX).contains(&self.0.len()) {

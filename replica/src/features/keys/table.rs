@@ -11,12 +11,11 @@
 //! A key may be bound to a lease ([`crate::features::locks::table`]). When the lease has ended, the
 //! leader deletes the key.
 //!
-//! Changes are stored in `Cursor` entries, because older versions can read, copy and back up only
-//! entry kinds that they know. The body, little-endian: version 2 (`u32`), number of changes
-//! (`u32`), then the changes. Each has a type (`u8`: 1 put, 2 delete, 3 put with a lease), the
-//! key's length (`u16`), the value's length (`u32`), the key, the value, and for type 3 the lease
-//! (`u64`). From feature level 7, 128 may be added to the type, which means that the change also
-//! has an owner (`u32`). Checkpoint format: `snapshot/FORMAT.md`.
+//! Changes are stored in `Cursor` entries. The body, little-endian: version 2 (`u32`), number of
+//! changes (`u32`), then the changes. Each has a type (`u8`: 1 put, 2 delete, 3 put with a lease),
+//! the key's length (`u16`), the value's length (`u32`), the key, the value, and for type 3 the
+//! lease (`u64`). 128 may be added to the type, which means that the change also has an owner
+//! (`u32`). Checkpoint format: `snapshot/FORMAT.md`.
 //!
 //! Disaster recovery after the loss of a majority may lose changes whose revisions clients have
 //! seen. To avoid reusing those revisions, the recovery raises the table's revision to the Unix
@@ -29,7 +28,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use graven_frame::{Frame, Kind};
-use graven_protocol::levels::KEYS_LEVEL;
+use graven_protocol::levels::stored::KEYS_LEVEL;
 
 use crate::codec::Fields;
 use crate::codec::TableError::{self, Invalid, Malformed};
@@ -296,9 +295,7 @@ impl Table for Keys {
     fn command(frame: &Frame) -> Option<KeyCommand> {
         let body = frame.body().concat();
         if frame.header().kind == Kind::Membership {
-            // If the feature level is below `KEYS_LEVEL`, leave the key table untouched. Raising
-            // the table's revision would add a section to checkpoints that members with older
-            // software cannot read.
+            // A recovery that was logged below this level has left the table untouched.
             let has_keys = Members::decode(&body).ok()?.feature_level >= KEYS_LEVEL;
             let lift = KeyCommand::Lift(lifted_revision(frame.header().timestamp_ms));
             return Some(if has_keys { lift } else { KeyCommand::Nothing });
@@ -480,7 +477,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_recovery_lifts_revisions_only_where_all_members_know_keys() {
+    fn a_recovery_lifts_revisions_only_if_its_level_has_keys() {
         for (feature_level, has_section) in [(KEYS_LEVEL - 1, false), (KEYS_LEVEL, true)] {
             let members = Members { feature_level, ..Members::default() };
             let body = Body::from_chunks(vec![members.encode_voiding_sessions().expect("small").into()]);

@@ -121,14 +121,13 @@ impl<'t> AppendChecks<'t> {
         &self,
         group: &Group,
         route: &mut Route<'_>,
-        level: u32,
         timestamp_ms: u64,
     ) -> Result<Option<Group>, Rejection> {
         if stream_of(group.header().fence).is_none() {
             return Ok(None);
         }
         let append = route.append.as_mut().ok_or(Rejection::Malformed)?;
-        self.streams.admit(append, group, self.locks, level, timestamp_ms).map(Some)
+        self.streams.admit(append, group, self.locks, timestamp_ms).map(Some)
     }
 
     /// Applies a validated append to the tables. `entry` describes the log entry as built so far,

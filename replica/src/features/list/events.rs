@@ -1,6 +1,7 @@
 //! Forwards the replica's events, such as ticks and elections, to the features that handle them.
 
 use graven_frame::Kind;
+use graven_protocol::levels::stored::OUTAGE_LEVEL;
 use graven_raft::{Index, Tick};
 
 use super::OwnEntry;
@@ -41,6 +42,11 @@ impl Replica {
 
     pub(crate) fn on_elected(&mut self) {
         self.features.idle_time.begins(self.ctx.log.last().timestamp_ms);
+        if self.ctx.is_below_floor() && self.ctx.feature_level() < OUTAGE_LEVEL {
+            // Such a log has not recorded its outages. So that nothing expires early, assume that
+            // the cluster was unavailable until now.
+            self.features.idle_time.outage_since = Some(0);
+        }
         self.tables.streams.bound_drops(self.ctx.log.last().index);
     }
 
@@ -111,6 +117,14 @@ impl Replica {
     #[inline]
     pub(crate) fn propose_outage_entries(&mut self, now: Now, time_ms: u64) -> usize {
         self.propose_outage_part(now, time_ms) + self.propose_time(now, time_ms) + self.propose_outage(now, time_ms)
+    }
+
+    /// Whether the features have logged what must precede a raise of the feature level to the
+    /// floor. That is the outage, which a later leader could no longer tell from idle time. Full
+    /// disks take no such entry, and only commands at the new level can free them. So there the
+    /// raise comes first, and a change of leader before there is room loses the outage.
+    pub(crate) fn is_migrated(&self) -> bool {
+        self.features.idle_time.is_logged() || self.ctx.no_room() == Some(Rejection::DiskFull)
     }
 
     /// Whether queued commands may be proposed now.

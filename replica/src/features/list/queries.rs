@@ -1,7 +1,7 @@
 //! The replicated log's queries about the entries and tables of features.
 
-use graven_frame::{Frame, FrameError, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
-use graven_protocol::levels::{KAFKA_LEVEL, LOSSES_LEVEL};
+use graven_frame::{Frame, FrameError, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
+use graven_protocol::levels::LOSSES_LEVEL;
 use graven_protocol::streams::StreamHeadRef;
 use graven_raft::Index;
 
@@ -10,7 +10,6 @@ use crate::append::placed::Placed;
 use crate::codec::TableError;
 use crate::features::archive::table::FILE_BYTES_MAX;
 use crate::features::idle_time::parts::OutagePart;
-use crate::features::producers::ProducerBatch;
 use crate::features::retention::expiry::is_expiry;
 use crate::features::staged::copy::PART_BYTES;
 use crate::features::staged::entry::changes_transactional_ids;
@@ -18,6 +17,7 @@ use crate::features::streams::entry::{changes_streams, excluded_ms};
 use crate::features::streams::recent_drops::RecentDrops;
 use crate::features::streams::table::stream_of;
 use crate::features::transactions::entry::{Stamp, table_commands};
+use crate::features::work::table::outage_ms;
 use crate::membership::machine::is_machine_record;
 use crate::offsets::{LogOffset, StreamOffset};
 use crate::tables::tags;
@@ -54,6 +54,11 @@ impl Tables {
         excluded_ms(&frame.body().concat()).or_else(|| OutagePart::of(frame)?.first_ms())
     }
 
+    /// Whether the entry only postpones expiry times, or only has a timestamp.
+    pub(crate) fn is_about_time(frame: &Frame) -> bool {
+        Tables::outage_in(frame).is_some() || OutagePart::of(frame).is_some() || outage_ms(frame).is_some()
+    }
+
     /// The stream offset of `first`, the first record of an append; `None` if the append goes to no
     /// stream, so that the client knows the record by its log offset.
     #[inline]
@@ -71,13 +76,6 @@ impl Tables {
             || changes_streams(body)
             || changes_transactional_ids(body)
             || body.starts_with(&tags::ARCHIVE.to_le_bytes())
-    }
-
-    /// The feature level that the append `group` needs; `None` if `level` is high enough.
-    #[inline]
-    pub(crate) fn missing_level(group: &Group, level: u32) -> Option<u32> {
-        (level < KAFKA_LEVEL && ProducerBatch::of_record(group.header(), &group.first_record()).is_some())
-            .then_some(KAFKA_LEVEL)
     }
 
     /// Called before each table command of the transaction in the log entry `index` is applied.

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use graven_protocol::ErrorCode;
-use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockKind, TTL_MS, VALUE_BYTES_MAX};
+use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LockClaim, LockKind, TTL_MS, VALUE_BYTES_MAX};
 use graven_raft::Index;
 
 use super::table::{ClaimState, LOCKS_BYTES_MAX, Lease, LockCommand, LockEvent, Locks, encode_commands, is_lock_name};
@@ -60,10 +60,6 @@ struct LockDraft {
 
 impl Command for LockCommand {
     type Queue = LockQueue;
-
-    fn level(&self) -> u32 {
-        LOCKS_LEVEL
-    }
 
     fn enqueue(self, queue: &mut LockQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         check(&self)?;

@@ -13,9 +13,9 @@
 //! Every node executes the commands of an entry in order. A command that is invalid in the current
 //! state has no effect.
 //!
-//! Commands are stored in `Cursor` entries, because older versions can handle only entry kinds that
-//! they know. The body, little-endian: version 3 (`u32`), number of commands (`u32`), and for each
-//! command its type (`u8`), followed by these fields (sizes in bytes):
+//! Commands are stored in `Cursor` entries. The body, little-endian: version 3 (`u32`), number of
+//! commands (`u32`), and for each command its type (`u8`), followed by these fields (sizes in
+//! bytes):
 //!
 //! | type | content |
 //! |---|---|
@@ -31,7 +31,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
-use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
+use graven_protocol::levels::stored::LOCKS_LEVEL;
+use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LockClaim, LockHolder, LockKind, LockName};
 
 use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::codec::{Fields, put_text, read_text};
@@ -450,9 +451,7 @@ impl Table for Locks {
         let body = frame.body().concat();
         let at_ms = frame.header().timestamp_ms;
         if frame.header().kind == Kind::Membership {
-            // Below `LOCKS_LEVEL`, leave the lock table untouched. `LockEntry::Void` would raise
-            // the counter for fencing tokens, and checkpoints would then include the lock table.
-            // Members with older software could not read them.
+            // A recovery that was logged below this level has left the table untouched.
             let has_locks = Members::decode(&body).ok()?.feature_level >= LOCKS_LEVEL;
             return Some(if has_locks { LockEntry::Void(lifted_revision(at_ms)) } else { LockEntry::Nothing });
         }

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use graven_frame::{Frame, FrameError};
 use graven_protocol::inventory::rebuilds_machine;
-use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use graven_protocol::streams::StreamInfo;
 use graven_raft::Index;
 use graven_snapshot::Checkpoint;
@@ -231,22 +230,22 @@ impl ReplayedState {
 
     /// Encodes a log entry that declares the time from the last entry until `now_ms` an outage. An
     /// outage does not count towards the expiry of streams and idempotency keys. Returns `None` if
-    /// nothing can expire, or if the feature level is too low.
+    /// nothing can expire.
     #[must_use]
-    pub fn excluded_until(&self, now_ms: u64, feature_level: u32) -> Option<Vec<u8>> {
+    pub fn excluded_until(&self, now_ms: u64) -> Option<Vec<u8>> {
         let ends_something = self.tables.streams.next_end().is_some() || !self.sessions.keys().is_empty();
         let ms = now_ms.saturating_sub(self.at.timestamp_ms);
-        (ends_something && ms > 0 && feature_level >= IDLE_TIME_LEVEL).then(|| encode_excluded(ms))
+        (ends_something && ms > 0).then(|| encode_excluded(ms))
     }
 
     /// Encodes a log entry that declares the time from the last entry until `now_ms` an outage,
     /// like [`ReplayedState::excluded_until`]. This entry keeps the outage from counting towards
     /// other timeouts: those of consumer groups, of workers' leases, and of records that are kept
-    /// for a while after they were read. Returns `None` if no such entry is needed or possible.
+    /// for a while after they were read. Returns `None` if no such entry is needed.
     #[must_use]
-    pub fn outage_until(&self, now_ms: u64, feature_level: u32) -> Option<Vec<u8>> {
+    pub fn outage_until(&self, now_ms: u64) -> Option<Vec<u8>> {
         let since = self.at.timestamp_ms;
-        let is_needed = now_ms > since && feature_level >= OUTAGE_LEVEL && self.tables.needs_outage(since);
+        let is_needed = now_ms > since && self.tables.needs_outage(since);
         is_needed.then(|| encode_outage(now_ms - since, now_ms))
     }
 

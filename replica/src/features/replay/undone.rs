@@ -1,7 +1,5 @@
 //! Security-relevant changes that a restore to an earlier state would undo.
 
-use graven_protocol::levels::FENCE_LEVEL;
-
 use super::ReplayedState;
 use crate::append::sessions::encode_fence;
 use crate::features::tokens::table::TokenCommand;
@@ -34,9 +32,8 @@ impl ReplayedState {
         let revoked: Vec<String> = revoked.map(|(name, _)| name.to_owned()).collect();
         let fence = Some(later.sessions.fence()).filter(|fence| *fence > self.sessions.fence());
 
-        let level = self.members().map_or(0, |members| members.feature_level);
         self.prohibitions = revoked.iter().map(|name| TokenCommand::Revoke(name.clone()).encode()).collect();
-        self.prohibitions.extend(fence.filter(|_| level >= FENCE_LEVEL).map(encode_fence));
+        self.prohibitions.extend(fence.map(encode_fence));
 
         let streams = self.tables.streams.list("", "");
         let is_there = |id| later.tables.streams.get(id).is_some_and(|stream| !stream.info.is_dropped);

@@ -1,10 +1,10 @@
 //! How full the shared tables are, for metrics and `graven doctor`.
 
 use graven_protocol::scheduled::SCHEDULED_MAX;
-use graven_protocol::tables::{SHARED_SESSIONS_LEVEL, TableUsage};
+use graven_protocol::tables::TableUsage;
 
 use crate::append::idempotency_keys::KEYS_MAX;
-use crate::append::sessions::{SESSIONS_MAX, SHARED_SESSIONS_MAX};
+use crate::append::sessions::SHARED_SESSIONS_MAX;
 use crate::features::cursors::table::CURSORS_MAX;
 use crate::features::keys::table::TOTAL_BYTES_MAX;
 use crate::features::locks::table::LOCKS_BYTES_MAX;
@@ -31,13 +31,8 @@ impl Replica {
 
         let tables = &self.tables;
         let ids = tables.transactional_ids.latest();
-        let has_shares = self.feature_level() >= SHARED_SESSIONS_LEVEL;
         vec![
-            evicting(
-                "append_sessions",
-                self.sessions.len(),
-                if has_shares { SHARED_SESSIONS_MAX } else { SESSIONS_MAX },
-            ),
+            evicting("append_sessions", self.sessions.len(), SHARED_SESSIONS_MAX),
             refusing("idempotency_keys", self.sessions.keys().held(now_ms), KEYS_MAX),
             refusing("streams", tables.streams.latest_len(), STREAMS_MAX),
             refusing("stream_bytes", tables.streams.summary.bytes, STREAMS_BYTES_MAX),

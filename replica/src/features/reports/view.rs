@@ -21,7 +21,6 @@ use crate::replica::Replica;
 pub struct TableView {
     pub(crate) tables: Tables,
     view: View,
-    feature_level: u32,
 }
 
 #[allow(missing_docs, reason = "`Replica` documents the accessors of the same names")]
@@ -34,11 +33,6 @@ impl TableView {
     #[must_use]
     pub fn leads(&self) -> bool {
         self.view.role == graven_raft::Role::Leader
-    }
-
-    #[must_use]
-    pub fn feature_level(&self) -> u32 {
-        self.feature_level
     }
 
     #[must_use]
@@ -76,6 +70,6 @@ impl Replica {
     /// Takes a view of the tables. Use it for any computation that may scan a whole table.
     #[must_use]
     pub fn table_view(&self) -> TableView {
-        TableView { tables: self.tables.share(), view: self.view(), feature_level: self.feature_level() }
+        TableView { tables: self.tables.share(), view: self.view() }
     }
 }

@@ -24,8 +24,6 @@
 use std::collections::VecDeque;
 
 use graven_frame::Frame;
-use graven_protocol::levels::{ARCHIVE_LEVEL, NAMES_LEVEL};
-use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Index, Tick};
 use graven_wal::{FreeSpace, Waypoint};
 
@@ -309,7 +307,7 @@ impl RetentionMarks {
         let mut by_size = self.trim_offset_by_size(archive, released).unwrap_or(LogOffset::ZERO);
         self.wanted = self.wanted.max(by_age).max(by_size);
         let mut overdue = by_size;
-        if needs_survey(ctx, tables) {
+        if needs_survey(tables) {
             let excess = self.surveyed(ctx);
             by_size = by_size.min(excess.map_or(LogOffset::ZERO, |excess| excess.before));
             overdue = overdue.min(excess.map_or(LogOffset::ZERO, |excess| excess.wanted));
@@ -325,7 +323,7 @@ impl RetentionMarks {
         let trim_before = before.min(tables.streams.first_kept().unwrap_or(LogOffset::MAX));
         let entry = if trim_before > trimmed {
             self.timed_trim(archive, trim_before).entry(tags::TRIM, ctx)
-        } else if before > first && ctx.feature_level() >= SPACE_LEVEL {
+        } else if before > first {
             self.timed_trim(archive, before).entry(tags::EXPIRY, ctx)
         } else {
             return None;
@@ -361,10 +359,9 @@ impl RetentionMarks {
         place.filter(|_| offset < self.wanted).map_or(0, |place| self.end.bytes - place.bytes)
     }
 
-    /// Whether this node makes automatic trims: it leads, has no embedded state machine, and the
-    /// feature level is high enough.
+    /// Whether this node makes automatic trims: it leads, and has no embedded state machine.
     fn decides(&self, ctx: &Context) -> bool {
-        ctx.not_serving().is_none() && !ctx.keeps_log_for_machine() && ctx.feature_level() >= NAMES_LEVEL
+        ctx.not_serving().is_none() && !ctx.keeps_log_for_machine()
     }
 
     /// When to check next for records that have become too old; `None` if this node makes no
@@ -388,7 +385,7 @@ impl Replica {
     #[must_use]
     pub fn deferred_size_survey(&self) -> Option<Deferred<SizeSurvey>> {
         let Replica { ctx, tables, .. } = self;
-        let marks = self.features.retention.as_ref().filter(|marks| marks.decides(ctx) && needs_survey(ctx, tables))?;
+        let marks = self.features.retention.as_ref().filter(|marks| marks.decides(ctx) && needs_survey(tables))?;
         let index = ctx.log.readable().index;
         if marks.surveyed(ctx).is_some_and(|excess| excess.index == index) {
             return None;
@@ -444,9 +441,9 @@ impl Replica {
 /// Whether retention by size must measure the log first, because some records may not count towards
 /// the size limit, such as those of dropped streams. Without an archive, such records count too,
 /// because they take up space until the log is trimmed.
-fn needs_survey(ctx: &Context, tables: &Tables) -> bool {
+fn needs_survey(tables: &Tables) -> bool {
     let may_have_staged_records = !tables.transactional_ids.latest().is_empty();
-    ctx.feature_level() >= ARCHIVE_LEVEL && (tables.streams.may_have_uncounted_records() || may_have_staged_records)
+    tables.streams.may_have_uncounted_records() || may_have_staged_records
 }
 
 #[cfg(test)]

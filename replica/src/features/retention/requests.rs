@@ -3,8 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use graven_protocol::levels::OUTAGE_LEVEL;
-
 use super::kept::{FirstKept, kept_refusal};
 use super::pause::Pause;
 use crate::background::Outcome;
@@ -114,7 +112,7 @@ impl Replica {
     /// The times and offsets by which streams are judged now, without any stream.
     fn no_due_streams(&self, now: Now) -> DueStreams {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
-        let outage_since = self.features.idle_time.outage_since.filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
+        let outage_since = self.features.idle_time.outage_since;
         let unfinished = [self.tables.outages.visible(), self.tables.outages.latest()].map(Outages::unfinished_since);
         let outages = outage_since.into_iter().chain(unfinished.into_iter().flatten());
 

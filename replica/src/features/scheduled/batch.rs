@@ -25,7 +25,7 @@ const VERSION: u8 = 1;
 /// the serial number and `bytes_before`.
 const HEADER_BYTES: usize = 26;
 /// Maximum number of a batch's bytes that are stored in one record. With headers, such a record
-/// stays below 64 KiB, the most that older clients can read.
+/// stays below 64 KiB.
 const CHUNK_BYTES: usize = 60 << 10;
 /// Allowance for the headers that the log adds to an append.
 pub(crate) const OVERHEAD_BYTES: u64 = 256;

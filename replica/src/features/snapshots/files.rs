@@ -14,7 +14,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use graven_frame::Kind;
-use graven_protocol::levels::{NAMES_LEVEL, WITHDRAWAL_LEVEL};
 use graven_protocol::{ErrorCode, Failure};
 use graven_raft::{Index, NodeId, Tick, quorum};
 
@@ -97,9 +96,6 @@ impl SnapshotFiles {
     ) -> Result<(), Rejection> {
         if let Some(rejection) = ctx.not_serving() {
             return Err(rejection);
-        }
-        if ctx.feature_level() < NAMES_LEVEL {
-            return Err(Rejection::Level { needed: NAMES_LEVEL });
         }
         if !is_name(name) {
             return Err(Rejection::Malformed);
@@ -274,7 +270,7 @@ impl SnapshotFiles {
     /// Builds the log entry that withdraws an upload whose file this leader has long failed to
     /// fetch. The upload would otherwise hold back trims for ever. It was never acknowledged.
     pub(crate) fn next_withdrawal(&self, ctx: &Context, tables: &Tables, now: Tick) -> Option<ControlEntry> {
-        if self.failing_since.is_empty() || !ctx.leads() || ctx.feature_level() < WITHDRAWAL_LEVEL {
+        if self.failing_since.is_empty() || !ctx.leads() {
             return None;
         }
 
@@ -350,7 +346,7 @@ pub(crate) fn needed_by_snapshot(tables: &Tables) -> Option<(String, LogOffset)>
 /// may go once a majority of the voters has a state-machine snapshot that includes it. Returns
 /// `None` if there is nothing new to trim, or if a trim could delete records of streams.
 pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
-    if !ctx.config.state_machine || !ctx.leads() || ctx.feature_level() < NAMES_LEVEL {
+    if !ctx.config.state_machine || !ctx.leads() {
         return None;
     }
 

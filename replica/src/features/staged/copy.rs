@@ -7,7 +7,6 @@
 //! read, so concurrent and repeated copies cause no duplicates.
 
 use graven_frame::Group;
-use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_raft::Index;
 
 use super::entry::{Change, Changes};
@@ -107,7 +106,7 @@ impl Replica {
     /// because the first part decides the commit. The request is answered when the part is
     /// committed.
     pub fn copy(&mut self, now: Now, request: RequestId, client: Option<(Claim, ProducerEpoch)>, part: Part) {
-        if let Some(rejection) = self.ctx.not_serving().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL)) {
+        if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));
         }
 

@@ -3,7 +3,6 @@
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
-use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_raft::Index;
 use graven_wal::sim::SimDisk;
 
@@ -452,14 +451,6 @@ fn a_full_table_evicts_the_oldest_idle_ids_of_the_client_with_the_most() {
     assert!(encoded.len() <= IDS_BYTES_MAX);
     let ids = TransactionalIds::decode(&mut Fields::new(&encoded)).expect("valid");
     assert_eq!(["idle", "open", &name(1), &name(last)].map(|id| ids.get(id).is_some()), [true, true, false, true]);
-}
-
-#[test]
-fn nothing_is_logged_below_the_feature_level() {
-    let disk = SimDisk::new(1);
-    let node = TestNode::start_at_level(&disk, 1, START, TRANSACTIONS_LEVEL - 1);
-    let mut shop = Shop { node, disk, producer: ProducerEpoch::default() };
-    assert_eq!(shop.init(None), Err(Rejection::Level { needed: TRANSACTIONS_LEVEL }));
 }
 
 /// Any change of these bytes needs a new feature level.

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use graven_frame::{Body, Frame, Group, HEADER_BYTES, HeaderSpec, Kind};
 use graven_protocol::ErrorCode;
-use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 
 use super::entry::{Change, Changes, Staged};
 use super::row::{Creator, EXHAUSTED_EPOCH, Open, Row, STREAM_BYTES, State, offsets_cost};
@@ -80,7 +79,7 @@ impl Replica {
         let members = if let Action::Offsets { group, .. } = &action { members_crc(&self.tables, group) } else { 0 };
         let queued = QueuedAction { claim, action, members };
 
-        let invalid = self.ctx.below_level(TRANSACTIONS_LEVEL).or_else(|| check_well_formed(&queued).err());
+        let invalid = check_well_formed(&queued).err();
         let demand = if matches!(queued.action, Action::Stage(_)) {
             Demand::Deferred(queued.len_bytes())
         } else {

@@ -5,15 +5,12 @@
 
 use std::collections::HashSet;
 
-use graven_protocol::archive::PACKED_LEVEL;
-use graven_protocol::levels::{LOSSES_LEVEL, STAMP_LEVEL};
-use graven_protocol::scheduled::SCHEDULED_LEVEL;
-use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
+use graven_protocol::levels::LOSSES_LEVEL;
+use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_protocol::streams::{
-    STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamSource, TRIMMED_END_LEVEL,
-    is_stream_name,
+    STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, StreamHead, StreamSource, is_stream_name,
 };
-use graven_protocol::topics::{ChangeTopic, KAFKA_LEVEL, PARTITIONS_MAX};
+use graven_protocol::topics::{ChangeTopic, PARTITIONS_MAX};
 use graven_protocol::{ErrorCode, Failure};
 use graven_raft::Index;
 
@@ -37,8 +34,7 @@ use crate::features::topics::commands::{self as topics, TopicCommand};
 use crate::features::topics::compaction;
 use crate::features::work::growth::GrowthBudget;
 use crate::features::work::slowest::Slowest;
-use crate::features::work::table::StreamCursors;
-use crate::offsets::{LogOffset, StreamOffset};
+use crate::offsets::StreamOffset;
 use crate::shares::{Submitter, Usage};
 use crate::space::Demand;
 use crate::space::reserve::Purpose;
@@ -73,18 +69,6 @@ pub struct StreamQueue {
 impl Command for StreamCommand {
     type Queue = StreamQueue;
 
-    fn level(&self) -> u32 {
-        match self {
-            StreamCommand::Create(NewStream {
-                retention: StreamRetention { keep: Keep::AfterRead(_), .. }, ..
-            })
-            | StreamCommand::Set { changes: StreamChanges { keep: Some(Keep::AfterRead(_)), .. }, .. } => KAFKA_LEVEL,
-            StreamCommand::Create(new) if new.retention != StreamRetention::default() => STREAM_RETENTION_LEVEL,
-            StreamCommand::Set { .. } | StreamCommand::Trim { .. } => STREAM_RETENTION_LEVEL,
-            _ => STREAMS_LEVEL,
-        }
-    }
-
     fn demand(&self) -> Demand {
         match self {
             // A new stream may use the disk space that is set aside for consumers' output, because
@@ -113,10 +97,6 @@ impl Command for StreamCommand {
 impl Command for PlannedTrims {
     type Queue = StreamQueue;
 
-    fn level(&self) -> u32 {
-        STREAM_RETENTION_LEVEL
-    }
-
     fn demand(&self) -> Demand {
         Demand::Owed
     }
@@ -132,10 +112,6 @@ impl Command for PlannedTrims {
 
 impl Command for TopicCommand {
     type Queue = StreamQueue;
-
-    fn level(&self) -> u32 {
-        if matches!(self, TopicCommand::Compact(..)) { PACKED_LEVEL } else { KAFKA_LEVEL }
-    }
 
     fn demand(&self) -> Demand {
         match self {
@@ -190,10 +166,6 @@ impl StreamQueue {
         draft: &mut Draft,
         commands: &mut Vec<StreamCommand>,
     ) {
-        // On a full disk, stream commands are logged in `Trim` entries. Refuse them until the
-        // feature level shows that all nodes understand such entries.
-        let may_use_reserve = ctx.feature_level() >= STREAM_RETENTION_LEVEL;
-
         let commands_max = commands.len() + COMMANDS_MAX;
         for _ in 0..COMMANDS_MAX {
             if commands.len() >= commands_max {
@@ -210,7 +182,7 @@ impl StreamQueue {
                 matches!(&command, StreamCommand::Create(new) if matches!(validator.existing(&new.name), Ok(None)));
             let verdict = if is_new && has_machine(ctx, tables) {
                 Err(embedded())
-            } else if draft.uses_reserve && !(command.frees_space() && may_use_reserve) {
+            } else if draft.uses_reserve && !command.frees_space() {
                 Err(Rejection::DiskFull)
             } else if closes_staged(tables, &command) {
                 Err(keeps_open())
@@ -311,10 +283,7 @@ impl StreamQueue {
             ctx.reserve.select(&mut trims, &tables.streams, ctx.config.checkpoint_bytes);
         }
 
-        for PlannedTrim { id, mut mark, last_ms, needs_sample, .. } in trims {
-            if ctx.feature_level() < TRIMMED_END_LEVEL {
-                mark.trimmed_end = LogOffset::ZERO;
-            }
+        for PlannedTrim { id, mark, last_ms, needs_sample, .. } in trims {
             commands.push(StreamCommand::Advance { id, mark });
             if last_ms.is_some() && ctx.feature_level() >= LOSSES_LEVEL {
                 commands.push(StreamCommand::Trim { id, before: mark.offset, last_ms });
@@ -372,8 +341,7 @@ impl Queue for StreamQueue {
         self.draft_planned(leader, &mut draft, &mut commands);
 
         let ctx = &mut *leader.ctx;
-        let cursors = (ctx.feature_level() >= PACKED_LEVEL).then(|| tables.stream_cursors.latest());
-        let mut validator = Validator { cursors, time_ms, ..Validator::new(streams) };
+        let mut validator = Validator { time_ms, ..Validator::new(streams) };
         let undone = self.new_streams.draft(tables, &mut draft);
         for id in &undone {
             validator.accept(StreamCommand::Drop(*id), &mut commands);
@@ -391,9 +359,7 @@ impl Queue for StreamQueue {
         self.draft_streams(ctx, tables, &mut validator, &mut draft, &mut commands);
         self.draft_topics(ctx, tables, &mut validator, &mut draft, &mut commands);
 
-        if ctx.feature_level() >= STAMP_LEVEL {
-            commands = self.nonces.stamp(commands, &self.creating);
-        }
+        commands = self.nonces.stamp(commands, &self.creating);
         self.nonces.forget_drafted(&draft);
         for (_, answer) in &draft.unlogged {
             if let Ok(Answer::StreamOpened { id, .. }) = answer {
@@ -470,9 +436,6 @@ fn closes_staged(tables: &Tables, command: &StreamCommand) -> bool {
 /// entry.
 struct Validator<'a> {
     streams: &'a Streams,
-    /// The cursor table, needed to check whether a stream may be compacted. `None` unless the
-    /// feature level allows compaction.
-    cursors: Option<&'a StreamCursors>,
     time_ms: u64,
     gone: HashSet<u64>,
     closed: HashSet<u64>,
@@ -489,7 +452,6 @@ impl Validator<'_> {
     fn new(streams: &Streams) -> Validator<'_> {
         Validator {
             streams,
-            cursors: None,
             time_ms: 0,
             gone: HashSet::new(),
             closed: HashSet::new(),
@@ -557,9 +519,7 @@ impl Validator<'_> {
                 topics::change(self.streams, self.find(id)?, compaction::change_of(self.find(id)?, is_on))?
             }
         };
-        if let Some(cursors) = self.cursors {
-            commands.extend(compaction::commands_after(&commands, self.streams, cursors, asked)?);
-        }
+        commands.extend(compaction::commands_after(&commands, self.streams, new_cursors.cursors, asked)?);
 
         let mut names = Vec::new();
         let mut count = 0;
@@ -775,10 +735,6 @@ fn embedded() -> Rejection {
 
 impl Command for CreateHidden {
     type Queue = StreamQueue;
-
-    fn level(&self) -> u32 {
-        SCHEDULED_LEVEL
-    }
 
     fn enqueue(self, queue: &mut StreamQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         let retention = StreamRetention { keep: Keep::Forever, keep_bytes: None };

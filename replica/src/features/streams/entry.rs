@@ -21,13 +21,13 @@
 //! 11. Topic: the name, the number of partitions (4), the number of settings (4), and the name and
 //!     value of each.
 //! 12. Schedule: id (8), and the six numbers of a [`Schedule`] as varints.
-//! 13. Compact, from feature level 11 on: the name, and whether compaction is on (1).
-//! 14. Removed, from feature level 13 on: the id (8), and the five varints of [`Removals`].
-//! 15. Advance as in 9, from feature level 14 on, followed by the mark's `trimmed_end` (8).
-//! 16. Stamp, from feature level 15 on: the nonce (8).
+//! 13. Compact: the name, and whether compaction is on (1).
+//! 14. Removed: the id (8), and the five varints of [`Removals`].
+//! 15. Advance as in 9, followed by the mark's `trimmed_end` (8).
+//! 16. Stamp: the nonce (8).
 //! 17. Trim as in 8, from feature level 16 on, followed by the time of the last deleted record (8).
 //!
-//! Types 6 to 9 need feature level 7, 10 and 11 level 8, and 12 level 10. Strings are prefixed with
+//! Strings are prefixed with
 //! their length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read,
 //! 4 after read), the age in milliseconds (8) and the size (8). Zero stands for an absent limit or
 //! time.

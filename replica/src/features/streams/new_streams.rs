@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use graven_protocol::first_append::{FIRST_APPEND_LEVEL, UndoCreation};
+use graven_protocol::first_append::UndoCreation;
 
 use super::commands::StreamQueue;
 use crate::commands::queue::{Command, Draft, Waiting};
@@ -68,10 +68,6 @@ fn is_unused(tables: &Tables, created: &Arc<Stream>) -> bool {
 
 impl Command for UndoCreation {
     type Queue = StreamQueue;
-
-    fn level(&self) -> u32 {
-        FIRST_APPEND_LEVEL
-    }
 
     fn demand(&self) -> Demand {
         Demand::Owed

@@ -61,7 +61,7 @@ struct Compaction {
     removals: Option<Removals>,
 }
 
-/// When, and by which request, a stream was created. All zero if that was below feature level 15.
+/// When, and by which request, a stream was created. All zero in stored streams that lack a stamp.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Stamp {
     pub(super) created_ms: u64,
@@ -418,8 +418,8 @@ impl Stream {
         if offset > self.first_offset() && offset <= self.next_offset() {
             self.front.get_or_insert_default().trim(offset, &self.info);
 
-            // Older versions store the end only for compacted streams, and all nodes must have the
-            // same table. A stream with a stamp exists on none of those versions.
+            // Stored checkpoints have the end of a stream without a stamp only if it is compacted,
+            // and a replay must give the same table.
             let is_too_long_for_link = self.newest_count > u32::from(u16::MAX) && self.stamp != Stamp::default();
             if offset == self.next_offset() && (self.may_have_gaps() || is_too_long_for_link) {
                 self.front.get_or_insert_default().mark.trimmed_end = self.log_end().unwrap_or(LogOffset::ZERO);

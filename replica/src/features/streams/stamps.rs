@@ -6,8 +6,6 @@
 use std::collections::HashMap;
 use std::num::NonZeroU64;
 
-use graven_protocol::levels::STAMP_LEVEL;
-
 use super::commands::StreamQueue;
 use crate::commands::queue::{Command, Draft};
 use crate::effect::{Rejection, RequestId};
@@ -25,10 +23,6 @@ pub struct WithNonce<C> {
 
 impl<C: Command<Queue = StreamQueue>> Command for WithNonce<C> {
     type Queue = StreamQueue;
-
-    fn level(&self) -> u32 {
-        self.command.level().max(STAMP_LEVEL)
-    }
 
     fn demand(&self) -> Demand {
         self.command.demand()

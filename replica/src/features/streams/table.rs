@@ -27,8 +27,9 @@ use std::sync::Arc;
 use graven_frame::{Frame, FrameError, Kind};
 use graven_protocol::ErrorCode;
 use graven_protocol::group_header::Fence;
+use graven_protocol::levels::stored::STREAMS_LEVEL;
 use graven_protocol::stream_retention::StreamRetention;
-use graven_protocol::streams::{Producer, STREAMS_LEVEL};
+use graven_protocol::streams::Producer;
 use graven_protocol::topics::partition_name;
 use graven_raft::Index;
 

@@ -59,7 +59,7 @@ impl Replica {
         // to fill the disk. The reserved disk space is enough to revoke all tokens.
         let is_revocation = matches!(command, TokenCommand::Revoke(_));
         let refusal = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !is_revocation);
-        if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(command.level())) {
+        if let Some(refusal) = refusal {
             self.ctx.answer(request, Err(refusal));
         } else if let Some(rejection) = rejection {
             self.ctx.defer_answer(now, request, Err(rejection));

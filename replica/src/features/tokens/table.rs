@@ -23,7 +23,6 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_protocol::access::{Role, Scope};
-use graven_protocol::levels::{SCOPES_LEVEL, TOKENS_LEVEL, WILDCARDS_LEVEL};
 
 use crate::append::sessions::{SessionEntry, decode_session};
 use crate::codec::Fields;
@@ -83,15 +82,6 @@ fn decode_token(from: &mut Fields<'_>) -> Option<Token> {
 }
 
 impl TokenCommand {
-    /// The lowest feature level at which all nodes understand the command.
-    pub(crate) fn level(&self) -> u32 {
-        match self {
-            TokenCommand::Add(_, Token { scope: Some(scope), .. }) if scope.has_wildcard() => WILDCARDS_LEVEL,
-            TokenCommand::Add(_, Token { scope: Some(_), .. }) => SCOPES_LEVEL,
-            TokenCommand::Add(..) | TokenCommand::Revoke(_) | TokenCommand::Nothing => TOKENS_LEVEL,
-        }
-    }
-
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = tags::TOKENS.to_le_bytes().to_vec();
         match self {
@@ -227,15 +217,6 @@ mod tests {
             wrong[4] = 3;
             assert_eq!(TokenCommand::decode(&wrong), None);
         }
-    }
-
-    #[test]
-    fn a_wildcard_waits_for_the_level_at_which_all_nodes_can_decode_it() {
-        let level = |cursor: &str| {
-            let scope = Scope { read: vec!["a*b".into()], cursors: vec![cursor.into()], ..Scope::default() };
-            TokenCommand::Add("ci".into(), Token { scope: Some(Arc::new(scope)), ..token(Role::Read, 1) }).level()
-        };
-        assert_eq!((level("shop"), level("shop*")), (7, 9));
     }
 
     #[test]

@@ -2,7 +2,6 @@
 
 use graven_frame::{GroupBuilder, GroupHeaderSpec, Kind};
 use graven_protocol::streams::{STREAM_BIT, StreamHead};
-use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_protocol::work::{Report, Terms};
 use graven_protocol::{Detail, ErrorCode};
 use graven_wal::sim::SimDisk;
@@ -167,10 +166,4 @@ fn a_retry_is_answered_from_its_entry_and_a_cancelled_number_stays_unused() {
     assert_eq!(entry::effects_of(&frame, attempt(1)).map(Transacted::Committed), first.ok());
     assert_eq!(transact(&mut node, [append(2)], Some(attempt(2))), Ok(Transacted::Cancelled));
     assert_eq!(state(&node), [3, 1, 1, 0]);
-}
-
-#[test]
-fn transactions_need_their_feature_level() {
-    let mut node = TestNode::start_at_level(&SimDisk::new(1), 1, START, TRANSACTIONS_LEVEL - 1);
-    assert_eq!(transact(&mut node, [put(None)], None), Err(Rejection::Level { needed: TRANSACTIONS_LEVEL }));
 }

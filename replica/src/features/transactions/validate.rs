@@ -8,7 +8,6 @@ use graven_frame::{
     Body, FEATURE_COMMANDS, FEATURE_LARGE_META, Frame, Group, HEADER_BYTES, HeaderSpec, Kind, MAX_BODY_BYTES,
     combine_crc, encode_commands,
 };
-use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_protocol::{ErrorCode, Failure};
 use graven_raft::Index;
 
@@ -52,7 +51,7 @@ impl Replica {
     /// then proposes the transaction. The caller must limit the total size of the queued
     /// transactions.
     pub fn transact(&mut self, client: u64, request: RequestId, by: Submitter, transaction: Transaction) {
-        let refusal = self.ctx.refusal().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL));
+        let refusal = self.ctx.refusal();
         let checked = refusal.map_or_else(|| check_well_formed(&transaction.steps), Err);
 
         match (checked, transaction.attempt) {
@@ -182,7 +181,7 @@ impl Replica {
         let mut chunks = Vec::new();
         let mut crc = 0;
         for (line, group) in appends {
-            let admitted = append(&mut self.tables, &group, self.ctx.feature_level(), spec, effects);
+            let admitted = append(&mut self.tables, &group, spec, effects);
             let group = admitted.map_err(|cause| cause.at_line(line))?;
             spec.kind = Kind::Records;
             spec.count += group.header().count;
@@ -334,18 +333,12 @@ fn check_revision(tables: &Tables, key: &str, expected: Option<u64>) -> Result<(
 /// Validates one append of the transaction, and applies the append to its stream. `spec` describes
 /// the transaction's log entry as built so far. Returns the append in the form in which it is
 /// logged.
-fn append(
-    tables: &mut Tables,
-    group: &Group,
-    level: u32,
-    spec: HeaderSpec,
-    effects: &mut Effects,
-) -> Result<Group, Rejection> {
+fn append(tables: &mut Tables, group: &Group, spec: HeaderSpec, effects: &mut Effects) -> Result<Group, Rejection> {
     let Tables { streams, locks, .. } = tables;
     let first = group.first_record();
     let meta = first.borrowed_meta();
     let mut append = StreamAppend::decode(group.header(), &first, &meta).ok_or(Rejection::Malformed)?;
-    let admitted = streams.admit(&mut append, group, locks.latest(), level, spec.timestamp_ms)?;
+    let admitted = streams.admit(&mut append, group, locks.latest(), spec.timestamp_ms)?;
 
     let offset = streams.latest(append.id).map_or(StreamOffset::ZERO, |stream| stream.next_offset());
     effects.appended.push((append.head.name.to_owned(), offset..offset + u64::from(append.count)));

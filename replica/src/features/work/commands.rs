@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use graven_protocol::ErrorCode;
-use graven_protocol::levels::ISOLATION_LEVEL;
-use graven_protocol::work::{ORDERED_LEVEL, Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
+use graven_protocol::work::{Report, TAKE_MAX, Terms, WORK_TEXT_BYTES_MAX};
 
 use super::growth::{INHERITED_MAX, inherited_cursors};
 use super::lost_holds::LostHolds;
@@ -55,10 +54,6 @@ pub(super) enum Queued {
 
 impl Command for CursorCommand {
     type Queue = StreamCursorQueue;
-
-    fn level(&self) -> u32 {
-        WORK_LEVEL
-    }
 
     fn enqueue(self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         queue.push(request, by, Queued::Stream(self), Order::Any)
@@ -230,15 +225,9 @@ pub(super) struct Answered {
 
 impl<'a> Trial<'a> {
     pub(super) fn new(leader: &Leader<'a>) -> Trial<'a> {
-        let level = leader.ctx.feature_level();
         let latest = leader.tables.stream_cursors.latest();
         Trial {
-            validator: Validator {
-                tables: leader.tables,
-                room: CursorBudget::new(latest),
-                isolates: level >= ISOLATION_LEVEL,
-                orders: level >= ORDERED_LEVEL,
-            },
+            validator: Validator { tables: leader.tables, room: CursorBudget::new(latest) },
             time_ms: leader.time_ms,
             touched: BTreeMap::new(),
             counter: latest.counter,
@@ -298,11 +287,7 @@ impl<'a> Trial<'a> {
 
         let claims =
             |command: &&CursorCommand| is_by_consumer(&command.change) && latest.groups().is_unclaimed(&command.key);
-        let claimed: BTreeSet<_> = commands
-            .iter()
-            .filter(|command| validator.isolates && claims(command))
-            .map(|command| command.key.clone())
-            .collect();
+        let claimed: BTreeSet<_> = commands.iter().filter(claims).map(|command| command.key.clone()).collect();
         let claims = claimed.into_iter().map(|(id, name)| CursorCommand::new(id, name, CursorChange::Claim));
 
         let commands = commands.into_iter().filter(|command| changed.contains(&command.key)).chain(claims).collect();
@@ -334,10 +319,6 @@ impl StreamCursors {
 pub(super) struct Validator<'a> {
     pub(super) tables: &'a Tables,
     room: CursorBudget<'a>,
-    /// Whether the feature level allows [`CursorChange::TakeIsolating`].
-    pub(super) isolates: bool,
-    /// Whether the feature level allows [`CursorChange::Decide`].
-    pub(super) orders: bool,
 }
 
 impl Validator<'_> {
@@ -382,10 +363,7 @@ impl Validator<'_> {
                     grown => grown?,
                 }
 
-                if self.isolates {
-                    command.change =
-                        CursorChange::TakeIsolating { terms: std::mem::take(terms), first: *first, end: *end };
-                }
+                command.change = CursorChange::TakeIsolating { terms: std::mem::take(terms), first: *first, end: *end };
             }
             CursorChange::Advance { by_admin: false, .. } if row.is_some_and(|row| row.has_workers) => {
                 let message =

@@ -28,7 +28,7 @@ pub(super) const INHERITED_MAX: usize = 16_384;
 /// The room for the cursors of the partitions that one log entry adds.
 pub(crate) struct GrowthBudget<'a> {
     streams: &'a Streams,
-    cursors: &'a StreamCursors,
+    pub(crate) cursors: &'a StreamCursors,
     room: CursorBudget<'a>,
     inherited: usize,
 }

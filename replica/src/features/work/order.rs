@@ -15,7 +15,6 @@
 
 use std::collections::BTreeSet;
 
-use graven_protocol::work::ORDERED_LEVEL;
 use graven_protocol::{ErrorCode, Failure};
 use serde::{Deserialize, Serialize};
 
@@ -68,10 +67,6 @@ pub enum OrderedTake {
 impl Command for OrderedTake {
     type Queue = StreamCursorQueue;
 
-    fn level(&self) -> u32 {
-        ORDERED_LEVEL
-    }
-
     fn enqueue(self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         let queued = match self {
             OrderedTake::Stream(command) => Queued::Stream(command),
@@ -88,13 +83,13 @@ impl Trial<'_> {
         let decided = self.row(&take.key).and_then(WorkQueue::order);
         if decided.is_some() {
             order.check(&take.key.1, [decided].into_iter())?;
-        } else if self.validator.orders {
+        } else {
             self.check_partitions(&take.key, order)?;
         }
 
         self.admit(by, &mut take)?;
         if decided.is_none() {
-            self.maybe_decide(take.key.clone(), order)?;
+            self.decide(take.key.clone(), order)?;
         }
         self.run(take)
     }
@@ -108,19 +103,15 @@ impl Trial<'_> {
         order.check(name, all.iter().flatten().map(|stream| self.row(&(stream.info.id, name.clone()))?.order()))
     }
 
-    /// Sets the cursor's delivery order, if the order is not set yet and the feature level allows
-    /// it.
-    pub(super) fn maybe_decide(&mut self, (id, name): CursorKey, order: Order) -> Result<(), Rejection> {
-        if self.validator.orders {
-            self.run(CursorCommand::new(id, name, CursorChange::Decide(order)))?;
-        }
-        Ok(())
+    /// Sets the delivery order of a cursor that has none yet.
+    pub(super) fn decide(&mut self, (id, name): CursorKey, order: Order) -> Result<(), Rejection> {
+        self.run(CursorCommand::new(id, name, CursorChange::Decide(order))).map(drop)
     }
 }
 
 impl WorkQueue {
-    /// The queue's delivery order; `None` until a worker first asks for records. Below the feature
-    /// level [`ORDERED_LEVEL`] no order is logged, so a queue with workers defaults to `Any`.
+    /// The queue's delivery order; `None` until a worker first asks for records. A stored queue
+    /// may have workers but no order, which means `Any`.
     pub(super) fn order(&self) -> Option<Order> {
         self.decided.or(self.has_workers.then_some(Order::Any))
     }

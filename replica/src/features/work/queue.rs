@@ -127,7 +127,7 @@ pub enum State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LastAttemptPolicy {
     /// The expired attempt counts, even if another record was at fault, so its record becomes a
-    /// dead letter. This policy is used only below feature level 9.
+    /// dead letter. Only the replay of stored entries uses this policy.
     Shared,
     /// The record gets another attempt, during which the queue delivers no other record.
     Isolated,

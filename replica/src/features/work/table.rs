@@ -224,8 +224,7 @@ impl GroupBatch {
 
 /// Encodes a log entry that records an outage of `ms` milliseconds, ending at `time_ms`. The outage
 /// does not count towards the idle time of consumer groups, the expiry of workers' leases, or the
-/// retention of already read records. Requires the feature level
-/// [`OUTAGE_LEVEL`](crate::OUTAGE_LEVEL).
+/// retention of already read records.
 ///
 /// # Panics
 /// Never: the entry has a few bytes.
@@ -557,8 +556,7 @@ impl Table for StreamCursors {
         let rows = Vec::from_iter(self.iter());
         let groups = Vec::from_iter(self.groups.iter());
 
-        // Omit this checkpoint section while it is unused, so that older releases can read the
-        // checkpoint.
+        // The format omits the last parts while they are unused.
         let encoded = if self.rows.values().any(|row| row.decided.is_some()) {
             let orders: Vec<_> = self.rows.values().map(|row| row.decided).collect();
             wire::encode::<DECODED_BYTES_MAX>(&(self.counter, rows, groups, orders))

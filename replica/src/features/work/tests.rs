@@ -5,6 +5,7 @@ mod lost_holds;
 mod new_streams;
 mod order;
 mod pause;
+mod raise;
 mod topics;
 
 use std::time::Duration;

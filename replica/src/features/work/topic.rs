@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use graven_protocol::ErrorCode;
 use graven_protocol::topics::{partition_name, split_partition};
-use graven_protocol::work::{Terms, WORK_LEVEL};
+use graven_protocol::work::Terms;
 
 use super::commands::{Queued, StreamCursorQueue, Trial, missing};
 use super::order::Order;
@@ -99,10 +99,6 @@ pub struct TakenFrom {
 
 impl Command for TopicCursorCommand {
     type Queue = StreamCursorQueue;
-
-    fn level(&self) -> u32 {
-        WORK_LEVEL
-    }
 
     fn enqueue(self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         queue.push(request, by, Queued::Topic(self), Order::Any)
@@ -249,7 +245,7 @@ impl Request<'_, '_> {
     /// delete the cursor in each partition that no worker has used since.
     fn join(&mut self, partitions: &[&Arc<Stream>], offsets: &[Option<StreamOffset>]) -> Result<(), Rejection> {
         let groups = self.trial.validator.tables.stream_cursors.latest().groups();
-        let group = groups.get(self.name).filter(|_| self.trial.validator.isolates);
+        let group = groups.get(self.name);
         let is_unclaimed = |stream: &Stream| group.is_some_and(|group| group.is_unclaimed(stream.info.id));
         let wanted = partitions.iter().zip(offsets).filter(|(stream, offset)| offset.is_none() || is_unclaimed(stream));
         self.run_all(wanted.map(|(stream, _)| self.command(stream, CursorChange::Create(StreamOffset::ZERO))).collect())
@@ -271,7 +267,7 @@ impl Request<'_, '_> {
         for (stream, _) in partitions.iter().zip(orders).filter(|(_, order)| order.is_none()) {
             let key = (stream.info.id, self.name.to_owned());
             if self.trial.row(&key).is_some() {
-                self.trial.maybe_decide(key, order)?;
+                self.trial.decide(key, order)?;
             }
         }
 
@@ -354,9 +350,6 @@ impl Request<'_, '_> {
     /// its own partition alone, a harmless record could be blamed for the crash and become a dead
     /// letter.
     fn end_leases(&mut self, backlog: &Backlog) -> Result<(), Rejection> {
-        if !self.trial.validator.isolates {
-            return Ok(());
-        }
         let now_ms = self.trial.time_ms;
         let queues = self.queues(backlog);
         let span = shared_span(deliveries(&queues).map(|(_, delivery)| delivery), now_ms).unwrap_or_default();

@@ -2,6 +2,7 @@ use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
 use graven_protocol::topics::{ChangeTopic, Settings};
 
 use super::*;
+use crate::features::work::table::StreamCursors;
 use crate::tables::table::LogTable as _;
 
 #[test]

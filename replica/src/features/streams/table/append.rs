@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
-use graven_protocol::record_time::{Clock, RECORD_TIME_LEVEL};
-use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef, TRIMMED_END_LEVEL};
+use graven_protocol::record_time::Clock;
+use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef};
 use graven_raft::Index;
 
 use super::{Change, STREAM_BYTES, Streams, TableLimit, stream_of};
@@ -32,8 +32,7 @@ pub(crate) struct StreamAppend<'a> {
     /// See [`StreamHead::highest_timestamp`].
     highest_ms: Option<i64>,
     /// Whether the header has a [`StreamHead::previous_count`]. Only then does the stream store
-    /// this append's number of records. At lower feature levels it must not, so that older software
-    /// can read the checkpoints.
+    /// this append's number of records.
     is_counted: bool,
 }
 
@@ -90,7 +89,7 @@ pub(crate) fn each_append(
 impl Streams {
     /// Validates an append. `group` is its encoded form, with the records, and `append` is its
     /// decoded header. Returns the encoded form to write to the log, with the stream offset and the
-    /// links to earlier appends filled in. If the feature level allows it, the result and `append`
+    /// links to earlier appends filled in. The result and `append`
     /// also get the stream's highest timestamp, and the size of its previous append.
     ///
     /// # Errors
@@ -100,7 +99,6 @@ impl Streams {
         append: &mut StreamAppend<'_>,
         group: &Group,
         locks: &Locks,
-        level: u32,
         now_ms: u64,
     ) -> Result<Group, Rejection> {
         let mut head = append.head;
@@ -136,14 +134,10 @@ impl Streams {
         head.jump = jump.0;
         let mut meta = Vec::with_capacity(head.len + append.meta.len());
         head.encode(&mut meta);
-        append.highest_ms =
-            (level >= RECORD_TIME_LEVEL).then(|| append.highest_in(group, now_ms).max(stream.timestamp_bound()));
-        if let Some(highest_ms) = append.highest_ms {
-            StreamHead::set_highest_timestamp(&mut meta, highest_ms);
-        }
-        if level >= TRIMMED_END_LEVEL {
-            StreamHead::set_previous_count(&mut meta, stream.newest_count);
-        }
+        let highest_ms = append.highest_in(group, now_ms).max(stream.timestamp_bound());
+        append.highest_ms = Some(highest_ms);
+        StreamHead::set_highest_timestamp(&mut meta, highest_ms);
+        StreamHead::set_previous_count(&mut meta, stream.newest_count);
         append.is_counted = StreamHead::previous_count(&meta).is_some();
         meta.extend_from_slice(append.meta);
         Ok(group.with_first_meta(&meta, group.header().fence))
@@ -178,7 +172,7 @@ impl Streams {
         let first = group.first_record();
         let meta = first.borrowed_meta();
         let mut append = StreamAppend::decode(group.header(), &first, &meta).expect("an append to a stream");
-        let placed = self.admit(&mut append, group, &Locks::default(), RECORD_TIME_LEVEL, index.0).expect("valid");
+        let placed = self.admit(&mut append, group, &Locks::default(), index.0).expect("valid");
         self.append(index, &append, at, index.0);
         placed
     }

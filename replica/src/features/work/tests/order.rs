@@ -1,21 +1,19 @@
 //! Ordered queues.
 
 use graven_protocol::stream_retention::Keep;
-use graven_protocol::work::{ORDERED_LEVEL, Report, Terms};
-use graven_wal::sim::SimDisk;
+use graven_protocol::work::{Report, Terms};
 
 use super::Cluster;
 use super::topics::{leased, take};
 use crate::codec::Fields;
 use crate::features::streams::table::StreamCommand;
 use crate::features::transactions::{Step, Transaction};
-use crate::features::work::order::OrderedTake;
-use crate::features::work::queue::TRIMMED;
+use crate::features::work::order::{Order, OrderedTake};
+use crate::features::work::queue::{TRIMMED, WorkQueue};
 use crate::features::work::table::{Applied, CursorChange, CursorCommand, StreamCursors};
 use crate::features::work::topic::TopicChange;
 use crate::offsets::StreamOffset;
 use crate::tables::table::Table as _;
-use crate::testing::{START, TestNode};
 use crate::{Command, Rejection, RequestId};
 
 fn terms(max: u32) -> Terms {
@@ -224,18 +222,10 @@ fn a_checkpoint_keeps_the_order_beside_a_group_of_the_same_name() {
 }
 
 #[test]
-fn below_the_feature_level_no_order_is_logged_and_a_used_queue_is_unordered() {
-    let disk = SimDisk::new(1);
-    let mut cluster = Cluster { node: TestNode::start_at_level(&disk, 1, START, ORDERED_LEVEL - 1), disk };
-    cluster.create("orders", Keep::Forever);
-    cluster.change(TopicChange::Create(Vec::new()));
-    cluster.node.replica.submit(cluster.node.now, RequestId(1), "", from_topic(1));
-    cluster.node.settle();
-    assert!(cluster.node.answers.pop().expect("answered").is_err());
-    assert_eq!((cluster.conflict(take(&terms(1))), cluster.conflict(from_stream(1, 1))), (None, None));
-    assert!(cluster.node.replica.stream_cursors().iter().all(|(_, queue)| queue.decided.is_none()));
+fn a_stored_queue_with_workers_and_without_an_order_is_unordered() {
+    let mut queue = WorkQueue::default();
+    assert_eq!(queue.order(), None);
 
-    cluster.node.replica.knows_level(ORDERED_LEVEL);
-    cluster.node.pass(1000);
-    assert_eq!(cluster.conflict(from_topic(1)), Some(0));
+    queue.has_workers = true;
+    assert_eq!(queue.order(), Some(Order::Any));
 }
