@@ -31,10 +31,8 @@ from stored_nodes import CLIENT, HOST, STORED, UNSHARE, Cluster, Request, port, 
 
 # Each stored cluster is started with all members, and a second copy with one member missing.
 SCENARIOS = ("whole", "degraded")
-# The lowest feature level at which no timeout counts the time of an outage.
-OUTAGE_LEVEL = 9
-# The lowest feature level with the command `archive now`.
-ARCHIVE_NOW_LEVEL = 11
+# The first leader raises the feature level to this one before it serves a request.
+MIN_LEVEL = 15
 STREAMS_WITH_DEAD_RECORDS = re.compile(r"dead|timed/.*|.*/dropped|.*/kept")
 
 
@@ -106,12 +104,9 @@ class Check:
         unpack(name, home)
         stored = json.loads((home / "answers.json").read_text())
         self.cluster = Cluster(program, home)
-        self.level: int = stored["level"]
         self.members: list[str] = stored["members"]
         self.groups: dict[str, list[dict[str, Any]]] = stored["groups"]
         name_endpoints(home / "client.toml", self.members)
-        if self.level < OUTAGE_LEVEL:
-            self.groups["timed"] = []
 
     def compare(self, moment: str, *groups: str) -> None:
         problems = []
@@ -128,23 +123,30 @@ class Check:
     def compare_stored(self, moment: str, *further_groups: str) -> None:
         self.compare(moment, "lasting", "statuses", "unarchived", "timed", *further_groups)
 
+    def start_first(self, members: list[str]) -> None:
+        self.cluster.start(members)
+        assert self.cluster.ask(Request("graven read --linearizable --from end")).is_ok
+
+        # A follower may not have the entry yet.
+        level = max(node["feature_level"] or 0 for node in self.cluster.statuses())
+        assert level >= MIN_LEVEL, f"the leader serves at feature level {level}"
+
     def with_all_members(self) -> None:
-        self.cluster.start(self.members)
+        self.start_first(self.members)
         self.compare_stored("after the first start", "writes")
 
         self.cluster.stop()
         self.cluster.start(self.members)
         self.compare_stored("after a restart", "effects")
 
-        if self.level >= ARCHIVE_NOW_LEVEL:
-            archived = self.cluster.ask(Request("graven archive now --timeout 50s"))
-            assert archived.is_ok, archived
-            self.compare("after archiving", "lasting", "timed", "effects")
+        archived = self.cluster.ask(Request("graven archive now --timeout 50s"))
+        assert archived.is_ok, archived
+        self.compare("after archiving", "lasting", "timed", "effects")
         self.cluster.stop()
 
     def with_a_member_missing(self, generator: random.Random) -> None:
         late, steady, early = generator.sample(self.members, 3)
-        self.cluster.start([early, steady])
+        self.start_first([early, steady])
         self.compare_stored("after the first start", "writes")
 
         # The member that was missing catches up, and is needed for the majority.
