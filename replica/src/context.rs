@@ -142,9 +142,9 @@ impl Context {
         self.is_unready().then_some(Rejection::Transferring)
     }
 
-    /// Whether a leader must first log a new history or a higher feature level.
+    /// Whether this node waits for a new history, or leads and must raise the feature level.
     pub(crate) fn is_unready(&self) -> bool {
-        self.cold_copy.is_some() || self.is_below_floor()
+        self.cold_copy.is_some() || (self.leads() && self.is_below_floor())
     }
 
     /// The error with which an append must be refused because this node is not the leader or lacks

@@ -541,13 +541,16 @@ impl Replica {
     /// index.
     pub(crate) fn propose(&mut self, now: Now, entry: ControlEntry) -> Result<Index, ProposeError> {
         let last = self.ctx.log.last();
+        // The raise to the floor may precede the entry of the outage, which the next leader then
+        // measures from the last timestamp.
+        let keeps_time = entry.kind == Kind::Membership && self.ctx.is_below_floor();
         let spec = HeaderSpec {
             kind: entry.kind,
             term: self.ctx.core.term().0,
             index: last.index.next().0,
             base_offset: last.next_offset.0,
             count: 0,
-            timestamp_ms: timestamp(&self.ctx, &self.reports, now),
+            timestamp_ms: if keeps_time { last.timestamp_ms } else { timestamp(&self.ctx, &self.reports, now) },
         };
 
         let body = Body::from_chunks(vec![entry.body.into()]);

@@ -259,8 +259,7 @@ pub(super) async fn accept_streams<S: Service>(
                 let context = context.clone();
                 let caller = caller.clone();
                 let shared = shared.clone();
-                let origin = context.service.audits().then_some(origin);
-                tasks.spawn(boxed(Origin::scope(origin, async move { streams::serve(&context, caller, &shared, send, recv).await })));
+                tasks.spawn(boxed(Origin::scope(Some(origin), async move { streams::serve(&context, caller, &shared, send, recv).await })));
             }
             Some(ended) = tasks.join_next() => {
                 if let Ok(Err(violation)) = ended {

@@ -262,12 +262,6 @@ pub trait Service: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Whether the listener should record each request's [`Origin`] (address and credential) for
-    /// the audit log.
-    fn audits(&self) -> bool {
-        false
-    }
-
     /// Returns a channel that holds the current leader. The listener announces every leader change
     /// to all clients.
     fn leader(&self) -> watch::Receiver<LeaderView>;

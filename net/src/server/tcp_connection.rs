@@ -202,7 +202,7 @@ enum DecodedRequest {
 /// reply.
 async fn answer<S: Service>(parties: Arc<ConnectionContext<S>>, shared: Arc<Shared>, id: u32, asked: DecodedRequest) {
     let ConnectionContext { context, caller, origin, .. } = &*parties;
-    let origin = context.service.audits().then_some(*origin);
+    let origin = Some(*origin);
 
     let response = match asked {
         DecodedRequest::Request(request) => {

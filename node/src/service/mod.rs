@@ -234,10 +234,6 @@ impl Service for NodeService {
         streams.open(id.ok_or("it is not a member")?).await
     }
 
-    fn audits(&self) -> bool {
-        true
-    }
-
     fn leader(&self) -> watch::Receiver<LeaderView> {
         self.context.log.leader.clone()
     }

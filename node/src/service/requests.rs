@@ -57,8 +57,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         Request::Streams { prefix, after } => streams::list(&context.log, caller, prefix, after).await?,
 
         Request::CreateStream { name, attributes, is_closed, source } => {
-            // This request is the older form of the `CreateStream` operation, which checks the
-            // caller's rights itself.
+            // The operation checks the caller's rights itself.
             let operation = CreateStream { name, attributes, is_closed, source, retention: StreamRetention::default() };
             let (id, is_new) = operation.execute(context, caller).await?;
             Response::StreamOpened { id, is_new }

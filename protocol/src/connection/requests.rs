@@ -114,8 +114,8 @@ pub enum Request {
         /// Appends with a lower fencing token are refused from then on. 0 accepts all.
         fence: u64,
     },
-    /// Asks whether the node can forward a client's QUIC streams to the leader. Nodes of earlier
-    /// versions refuse the request.
+    /// Asks whether the node can forward a client's QUIC streams to the leader. Every node can.
+    /// Only clients of the previous release ask.
     CanForward,
     /// Adds an access token for the HTTP port, with the digest of its secret. Leader only. Safe to
     /// repeat.

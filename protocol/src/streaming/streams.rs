@@ -110,8 +110,8 @@ impl StreamHead {
     }
 
     /// Reads the stream's highest record timestamp, up to and including this append, from the
-    /// header at the start of `meta`. `None` if the append was stored without it (below feature
-    /// level 9), or is not stored yet.
+    /// header at the start of `meta`. `None` if the append was stored without it, or is not stored
+    /// yet.
     #[inline]
     #[must_use]
     pub fn highest_timestamp(meta: &[u8]) -> Option<i64> {
@@ -135,7 +135,7 @@ impl StreamHead {
     /// `meta`. The count shows where that append ended, even after its records are deleted.
     ///
     /// Returns 0 if the leader did not know the count, and `None` if this append was stored without
-    /// it (below feature level 14).
+    /// it.
     #[inline]
     #[must_use]
     pub fn previous_count(meta: &[u8]) -> Option<u32> {

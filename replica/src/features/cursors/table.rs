@@ -12,8 +12,8 @@
 //!
 //! An entry's body, little-endian: version 1 (`u32`), number of changes (`u32`, 1 to 1,024), then
 //! the changes. Each has a type (`u8`: 1 advance, 2 set, 3 drop), the length of the name (`u8`), an
-//! offset (`u64`, zero for a drop), and the name. The list of changes may be
-//! followed by one owner (`u32`) per change. Checkpoint format: `snapshot/FORMAT.md`.
+//! offset (`u64`, zero for a drop), and the name. The list of changes may be followed by one owner
+//! (`u32`) per change. Checkpoint format: `snapshot/FORMAT.md`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

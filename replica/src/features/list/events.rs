@@ -120,9 +120,9 @@ impl Replica {
     }
 
     /// Whether the features have logged what must precede a raise of the feature level to the
-    /// floor. That is the outage, which a later leader could no longer tell from idle time. Full
-    /// disks take no such entry, and only commands at the new level can free them. So there the
-    /// raise comes first, and a change of leader before there is room loses the outage.
+    /// floor. That is the outage, because a later leader no longer sees the low level. Full disks
+    /// take no such entry, and only requests at the new level can free them, so there the raise
+    /// comes first.
     pub(crate) fn is_migrated(&self) -> bool {
         self.features.idle_time.is_logged() || self.ctx.no_room() == Some(Rejection::DiskFull)
     }

@@ -27,10 +27,9 @@
 //! 16. Stamp: the nonce (8).
 //! 17. Trim as in 8, from feature level 16 on, followed by the time of the last deleted record (8).
 //!
-//! Strings are prefixed with
-//! their length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read,
-//! 4 after read), the age in milliseconds (8) and the size (8). Zero stands for an absent limit or
-//! time.
+//! Strings are prefixed with their length (2). A retention is its kind (1: 0 as the log, 1 forever,
+//! 2 by age, 3 until read, 4 after read), the age in milliseconds (8) and the size (8). Zero stands
+//! for an absent limit or time.
 
 use graven_frame::{Frame, FrameError, Kind};
 use graven_protocol::stream_retention::{StreamChanges, StreamRetention};

@@ -103,8 +103,8 @@ pub fn table_commands(frame: &Frame) -> Result<Vec<Frame>, FrameError> {
 /// The effects of a [repeated](super::Transacted::Repeated) transaction, whose entry is `frame`.
 ///
 /// # Errors
-/// An append has used the sequence number. In a session that was opened below feature level 14,
-/// only the entry shows that.
+/// An append has used the sequence number. In a stored session whose id is not random, only the
+/// entry shows that.
 pub fn repeated_effects(frame: &Frame, attempt: Attempt) -> Result<Effects, Failure> {
     effects_of(frame, attempt).ok_or_else(|| sequence_used(attempt.sequence))
 }

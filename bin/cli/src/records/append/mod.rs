@@ -173,13 +173,10 @@ impl Append {
 
         let appender = async { CliResult::Ok(client.appender().await?) };
         let (sender, acks) = signals.interrupt(appender).await.map_err(nothing_acknowledged)?.split();
-        let under_lock = async {
-            match self.lock {
-                Some(fence) => Ok(client.under_lock(fence).await?),
-                None => Ok(AppendOptions::default()),
-            }
+        let options = match self.lock {
+            Some(fence) => client.under_lock(fence).await?,
+            None => AppendOptions::default(),
         };
-        let options = signals.interrupt(under_lock).await.map_err(nothing_acknowledged)?;
 
         let size = sources.iter().map(|source| source.size).sum::<Option<u64>>();
         let queue = Queue::start(sources, split, format, grouping)?;

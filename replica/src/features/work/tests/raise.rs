@@ -64,3 +64,18 @@ fn the_level_rises_on_a_full_disk_so_that_a_trim_can_free_it() {
     node.settle();
     assert_eq!(node.answers.pop(), Some(Ok(Answer::Trimmed { first_offset: LogOffset(1) })));
 }
+
+#[test]
+fn a_raise_on_a_full_disk_leaves_the_outage_to_the_next_leader() {
+    let mut cluster = with_idle_group(OUTAGE_LEVEL);
+    cluster.disk.full(Some(cluster.disk.used_bytes()));
+    while cluster.node.append() {}
+
+    let cluster = cluster.stop_for(30 * DAY_MS);
+    assert_eq!(cluster.node.replica.feature_level(), MIN_LEVEL);
+
+    cluster.disk.full(None);
+    let mut cluster = cluster.stop_for(0);
+    cluster.node.pass(3_600_000);
+    assert!(cluster.has_cursor(1, "billing"));
+}
