@@ -316,7 +316,9 @@ fn golden(version: u32) {
     push_snapshot_command(&mut frames, 2, "orders", 7, 0);
     let home = tempfile::tempdir().expect("a directory");
     let dir = home.path().join("again");
-    let mut writer = Writer::create(&dir, CLUSTER, &checkpoint_before(&frames, 3), 400).expect("empty");
+    // A backup copies its checkpoint unchanged, whatever the version of its state.
+    let checkpoint = fs::read(golden.join("checkpoint")).expect("a checkpoint");
+    let mut writer = Writer::create(&dir, CLUSTER, &checkpoint, 400).expect("empty");
     frames[2..].iter().for_each(|frame| writer.push(frame).expect("room"));
     keep_wanted(&mut writer);
     if version >= 3 {

@@ -622,7 +622,7 @@ mod tests {
         assert!(expected == found);
         // Three copies of the session table must evict the same append results from now on: the
         // original, the rolled-back copy and the decoded copy.
-        let back = Sessions::decode(&mut Fields::new(&found)).expect("whole");
+        let back = Sessions::decode_deltas(&mut Fields::new(&found)).expect("whole");
         let later = [before, sessions, back].map(|mut sessions| {
             let (mut open, mut index) = (open_before.clone(), index);
             open.truncate(250);

@@ -66,16 +66,16 @@ fn the_level_rises_on_a_full_disk_so_that_a_trim_can_free_it() {
 }
 
 #[test]
-fn a_raise_on_a_full_disk_leaves_the_outage_to_the_next_leader() {
-    let mut cluster = with_idle_group(OUTAGE_LEVEL);
-    cluster.disk.full(Some(cluster.disk.used_bytes()));
-    while cluster.node.append() {}
+fn a_raise_does_not_advance_the_time_from_which_the_next_leader_measures_the_outage() {
+    let Cluster { disk, node } = with_idle_group(OUTAGE_LEVEL);
+    let now = node.now;
+    node.stop();
 
-    let cluster = cluster.stop_for(30 * DAY_MS);
-    assert_eq!(cluster.node.replica.feature_level(), MIN_LEVEL);
+    let mut node = TestNode::open_without_writes(&disk, now);
+    node.now.wall_ms += 10;
+    node.settle();
 
-    cluster.disk.full(None);
-    let mut cluster = cluster.stop_for(0);
-    cluster.node.pass(3_600_000);
-    assert!(cluster.has_cursor(1, "billing"));
+    let [.., before, raise] = &node.written[..] else { panic!("too few entries: {:?}", node.written) };
+    assert_eq!((raise.kind, raise.timestamp_ms), (Kind::Membership, before.timestamp_ms));
+    assert!(raise.timestamp_ms < node.now.wall_ms);
 }
