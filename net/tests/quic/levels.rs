@@ -66,8 +66,8 @@ async fn a_node_tells_a_client_below_the_lowest_level_to_upgrade() {
         let reply = greet(&cluster, &hello(newest, level)).await;
         let HelloReply::Refused(failure) = reply else { panic!("{reply:?}") };
         let expected = format!(
-            "this client supports only feature level {level}, and at least 15 is needed; upgrade it to graven 0.1.6 \
-             or later"
+            "this client supports only feature level {level}, and at least 15 is needed; upgrade it to graven 0.1.8, \
+             or see docs/operate/upgrade.md"
         );
         assert_eq!((failure.code, failure.message), (ErrorCode::Config, expected));
     }

@@ -84,13 +84,13 @@ fn check_level(program: &str, feature_level: u32) -> Result<(), Failure> {
     }
     let message = format!(
         "{program} supports only feature level {feature_level}, and at least {MIN_LEVEL} is needed; upgrade it to \
-         graven {MIN_RELEASE} or later"
+         graven {LAST_RELEASE}, or see docs/operate/upgrade.md"
     );
     Err(Failure::refused(ErrorCode::Config, message))
 }
 
-/// The first release that supports [`MIN_LEVEL`].
-const MIN_RELEASE: &str = "0.1.6";
+/// The release from which a rolling upgrade to this one works.
+const LAST_RELEASE: &str = "0.1.8";
 
 /// The cluster's leader, as one node knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

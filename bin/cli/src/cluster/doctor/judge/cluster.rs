@@ -537,7 +537,7 @@ fn differences(cluster: &ClusterFacts, found: &mut Findings) {
         found.add(Level::Note, "feature_level", None, what, "start the other nodes with the new version");
     } else if in_force < highest {
         let what = format!(
-            "all nodes know feature level {highest}, and the cluster stays at {in_force} for an hour after the last upgrade: until then the older version can be started again"
+            "all nodes know feature level {highest}, and the cluster stays at {in_force} for an hour after the last upgrade: until then a version that knows level {in_force} can be started again"
         );
         let advice = "nothing, or `graven member finish-upgrade` to use the new features now";
         found.add(Level::Note, "feature_level", None, what, advice);
