@@ -324,7 +324,8 @@ const checks = {
     await assert.rejects(client.stream(name).create({ contentType: "a\r\nb" }), { code: "usage" });
     assert.throws(() => new Client(secureUrl, { ca: `${ca}.missing` }), { code: "usage" });
     const misled = new Client(url, { fetch: async () => new Response("<html>") });
-    await assert.rejects(misled.stream(name).append("a"), { code: "internal", outcome: "unknown" });
+    await assert.rejects(misled.stream(name).append("a"), { code: "internal", outcome: "refused" });
+    await assert.rejects(misled.stream(name).append("a", { idempotencyKey: "k" }), { code: "internal", outcome: "unknown" });
     await assert.rejects(misled.get(name), { code: "internal" });
   },
 };

@@ -16,11 +16,13 @@ from typing import Any
 from run import ROOT, check_out, last_release
 
 # The tests that never run, each with its reason. A name is that of a check in the release's run.py, without the
-# client's prefix, or that of a function that a script calls on a line of its own or marks with `@check`.
+# client's prefix, or that of a function that a script calls on a line of its own or marks with `@check`, or that
+# of a check in a script for JavaScript.
 LEFT_OUT = {
     "an_interrupt_within_the_parser_ends_the_call": "it patches the private module graven._responses",
     "a_topic_that_is_named_as_a_stream_gives_a_warning": "a topic that is named as a stream is now refused",
     "a_missed_tombstone_fails_a_running_read_and_a_strict_one": "a resumed read now fails without `strict` too",
+    "errorsAreThoseOfTheClient": "it expects an unknown outcome of an append that is not sent",
     "openapi": "it tests the node, and uses no client",
     "load": "it repeats for ten minutes the calls and faults of `pipelines`",
     "crowd": "it tests the node's table of sessions; `python-lifecycles` covers the forks",
@@ -42,15 +44,16 @@ def use_todays_clients(tree: Path) -> None:
 
 def remove_calls(tests: Path) -> None:
     """Removes the tests that are left out from the scripts that call them."""
-    scripts = {file: file.read_text() for file in tests.glob("*.py")}
+    scripts = {file: file.read_text() for file in [*tests.glob("*.py"), *tests.glob("*.mjs")]}
     for name in LEFT_OUT:
-        if not any(f'"{name}"' in text or f"def {name}(" in text for text in scripts.values()):
+        if not any(f'"{name}"' in text or f" {name}(" in text for text in scripts.values()):
             sys.exit(f"LEFT_OUT names {name}, which the last release does not have")
 
     names = "|".join(LEFT_OUT)
     calls = re.compile(rf"(?m)^ +({names})\(\)\n|^@check\n(?=def ({names})\()")
+    methods = re.compile(rf"(?ms)^  async ({names})\(.*?^  }},\n")
     for file, text in scripts.items():
-        file.write_text(calls.sub("", text))
+        file.write_text((calls if file.suffix == ".py" else methods).sub("", text))
 
 
 def load_runner(tests: Path) -> Any:
