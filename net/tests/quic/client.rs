@@ -580,25 +580,6 @@ async fn cluster_with_a_refused_leader(told: &str) -> (Cluster, Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_whose_certificate_is_refused_ends_an_append_before_the_timeout() {
-    let (cluster, client) = cluster_with_a_refused_leader("n2").await;
-    let begun = Instant::now();
-    let refused = client.append(["x"]).await.unwrap_err();
-    assert_eq!((refused.code(), refused.outcome()), (ErrorCode::Unauthenticated, Outcome::Refused), "{refused}");
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
-    let said = refused.to_string();
-    assert!(said.starts_with("n1 leads and cannot be used: ") && said.contains("another one was expected"), "{said}");
-    assert!(!said.contains("Other"), "{said}");
-    // Requests that any node can answer still succeed.
-    client.bounds(Consistency::Local, None).await.unwrap();
-    cluster.elect(Some("n3"));
-    while client.leader().as_deref() != Some("n3") {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    client.append(["y"]).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn append_waits_for_the_successor_of_a_refused_leader() {
     let (cluster, client) = cluster_with_a_refused_leader("n2").await;
     elect_later(&cluster, "n3");

@@ -15,7 +15,7 @@ use crate::fake::{CLUSTER, Cluster};
 
 /// Sends `hello` to n1 over QUIC.
 async fn greet(cluster: &Cluster, hello: &Hello) -> HelloReply {
-    let config = cluster.config("c", Role::Read);
+    let config = cluster.config(&format!("level-{}", hello.feature_level), Role::Read);
     let tls = TlsFiles { ca: config.ca, certificate: config.certificate, key: config.key };
     let config = quinn::ClientConfig::new(TlsIdentity::load(tls).unwrap().current().quic_client(ALPN).unwrap());
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -78,7 +78,7 @@ async fn a_node_tells_a_client_below_the_lowest_level_to_upgrade() {
 async fn a_client_refuses_a_node_below_the_lowest_level_without_waiting_for_its_timeout() {
     let cluster = Cluster::start(1).await;
     let connect = async |feature_level| {
-        let mut config = cluster.config("c", Role::Read);
+        let mut config = cluster.config(&format!("level-{feature_level}"), Role::Read);
         config.endpoints = [("n1".to_owned(), start_welcoming(&cluster, feature_level).to_string())].into();
         config.timeout = 10 * PATIENCE;
         timeout(PATIENCE, Client::connect(config)).await.expect("the client keeps trying")
