@@ -175,7 +175,9 @@ impl Fixture {
 
 #[test]
 fn events_shrink_to_a_fifth_and_a_stream_has_blocks_of_its_own() {
-    let (mut fixture, mut state, mut payload_bytes) = (Fixture::new(), 1_u64, 0);
+    let mut fixture = Fixture::new();
+    let mut state = 1_u64;
+    let mut payload_bytes = 0;
     let names: Vec<String> = (0..12).map(|number| format!("s{number}")).collect();
     names.iter().for_each(|name| fixture.create(name, &[]));
     for _ in 0..20 {
