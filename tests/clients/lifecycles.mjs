@@ -320,6 +320,9 @@ const checks = {
     await assert.rejects(new Client(secureUrl, { ca, timeout }).stream(name).append(large), { code: "unauthenticated" });
 
     await assert.rejects(async () => client.stream(name).append({ data: "a", Key: "k" }), /"Key" is none of/);
+    for (const field of ["partition", "timestamp", "stream"]) {
+      await assert.rejects(client.topic(name).append({ data: "a", [field]: 1 }), new RegExp(`"${field}" is none of`));
+    }
     await assert.rejects(async () => client.stream(name).append("a", { delay: -1 }), { code: "usage", message: /delay/ });
     await assert.rejects(client.stream(name).create({ contentType: "a\r\nb" }), { code: "usage" });
     assert.throws(() => new Client(secureUrl, { ca: `${ca}.missing` }), { code: "usage" });

@@ -5,8 +5,8 @@ import { type Fetch, type ResponseHeaders, sendWithFetch } from "./exchanges.js"
 import { feed, mayHideCut } from "./feeds.js";
 import { Held, type LockOptions } from "./locks.js";
 import { sendWithNode } from "./node.js";
-import { type Data, decode, encodeRecords, type RecordFields, type RecordLine, type Records } from "./records.js";
-import { StoredRecord, toText } from "./records.js";
+import { appendKey, type Data, decode, encodeRecords, type RecordFields, type RecordLine } from "./records.js";
+import { type Records, StoredRecord, toText } from "./records.js";
 import { checkLastLine, checkOptions, delayText, Nodes, position, type Query, segment } from "./requests.js";
 import { type Committed, type Schedule, Transaction } from "./transactions.js";
 import { Task, type WorkOptions } from "./work.js";
@@ -248,7 +248,7 @@ export class Stream {
     const { expect, lock, at, delay } = options;
     const fence = lock === undefined ? undefined : String(lock.fence);
     const terms = { expect, lock: fence, at: position(at), in: delayText(delay) };
-    return this.#writer.append(this.target, terms, encodeRecords(records, options), options);
+    return this.#writer.append(this.target, terms, encodeRecords(records, options, appendKey), options);
   }
 
   /** Iterates over records, without a gap or a duplicate. Throws `trimmed` instead of skipping. */

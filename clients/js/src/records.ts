@@ -16,9 +16,10 @@ export interface NewRecord extends RecordFields {
 
 export type Records = Data | NewRecord | readonly (Data | NewRecord)[];
 
-/** The fields of a `NewRecord`, and those of a `StoredRecord`, which can be appended again. */
-const RECORD_FIELDS = new Set([
-  ...["data", "key", "headers"],
+const NEW_FIELDS = new Set(["data", "key", "headers"]);
+/** A `StoredRecord`, or a copy of one, can be appended again with all its fields. */
+const STORED_FIELDS = new Set([
+  ...NEW_FIELDS,
   ...["offset", "id", "timestamp", "isNull", "rawKey", "rawHeaders", "partition", "stream", "logOffset"],
 ]);
 
@@ -94,6 +95,9 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
 /** Few enough bytes for the arguments of one call. */
 const CHUNK_BYTES = 8192;
+/** Holds the UTF-8 of a short text. A new array for each would cost more than all other work. */
+const scratch = new Uint8Array(CHUNK_BYTES);
+const NOT_ASCII = /[\u0080-\uffff]/;
 
 /** @internal */
 export function toText(bytes: Uint8Array): string {
@@ -112,33 +116,69 @@ export function decode(value: JsonBytes): Uint8Array {
 /** @internal Encodes in base64. */
 export function encode(data: Data): string {
   if (!isData(data)) throw new TypeError("data must be a string or a Uint8Array");
-  const bytes = typeof data === "string" ? encoder.encode(data) : data;
+  if (typeof data === "string" && !NOT_ASCII.test(data)) return btoa(data);
+
+  const bytes = typeof data === "string" ? borrowUtf8(data) : data;
+  if (bytes.length <= CHUNK_BYTES) return btoa(toBinary(bytes));
+
   let binary = "";
-  for (let at = 0; at < bytes.length; at += CHUNK_BYTES) {
-    binary += Reflect.apply(String.fromCharCode, null, bytes.subarray(at, at + CHUNK_BYTES)) as string;
-  }
+  for (let at = 0; at < bytes.length; at += CHUNK_BYTES) binary += toBinary(bytes.subarray(at, at + CHUNK_BYTES));
   return btoa(binary);
 }
 
-/** @internal Converts records to the lines of `POST /v1/log?format=json`. */
-export function encodeRecords(records: Records, shared: RecordFields) {
-  const list = (Array.isArray(records) ? records : [records]) as (Data | NewRecord)[];
-  const sharedHeaders = encodeHeaders(shared.headers ?? []);
-  return list.map((item) => {
-    const given: NewRecord = isData(item) ? { data: item } : item;
-    const unknown = Object.keys(given).find((name) => !RECORD_FIELDS.has(name));
-    if (unknown !== undefined) throw new TypeError(`"${unknown}" is none of a record's fields data, key, headers`);
+/** The result is valid until the next call. */
+function borrowUtf8(text: string): Uint8Array {
+  // A code unit takes at most three bytes.
+  if (3 * text.length > scratch.length) return encoder.encode(text);
+  return scratch.subarray(0, encoder.encodeInto(text, scratch).written);
+}
 
-    const record = withStoredBytes(given, shared);
-    const key = record.key ?? shared.key ?? null;
-    const headers = record.headers ? encodeHeaders(record.headers) : sharedHeaders;
-    return {
-      base64: record.data === null ? undefined : encode(record.data),
-      null: record.data === null || undefined,
-      key_base64: key === null ? undefined : encode(key),
-      headers: headers.length ? headers : undefined,
-    };
+function toBinary(bytes: Uint8Array): string {
+  return Reflect.apply(String.fromCharCode, null, bytes) as string;
+}
+
+/** @internal The field with a record's key, in the line of an append. */
+export const appendKey = (key: Data) => `,"key_base64":"${encode(key)}"`;
+/** @internal The same in the line of a transaction. */
+export const transactionKey = (key: Data) => `,"record_key":{"base64":"${encode(key)}"}`;
+
+/**
+ * @internal Converts records to lines of JSON, each of which also has the fields of `target`. The
+ * lines are built from templates, because base64 needs no escapes.
+ */
+export function encodeRecords(
+  records: Records,
+  shared: RecordFields,
+  keyField: (key: Data) => string,
+  target?: object,
+): string[] {
+  const list = (Array.isArray(records) ? records : [records]) as (Data | NewRecord)[];
+  const targetFields = target && JSON.stringify(target).slice(1, -1);
+  const start = targetFields ? `{${targetFields},` : "{";
+  const keyOr = (key: RecordFields["key"], absent: string) =>
+    key === undefined || key === null ? absent : keyField(key);
+  const sharedKey = keyOr(shared.key, "");
+  const sharedHeaders = shared.headers ? headersField(shared.headers) : "";
+  const plainEnd = `"${sharedKey}${sharedHeaders}}`;
+
+  return list.map((item) => {
+    if (isData(item)) return `${start}"base64":"${encode(item)}${plainEnd}`;
+
+    const isStored = "rawHeaders" in Object(item);
+    checkFields(item, isStored ? STORED_FIELDS : NEW_FIELDS);
+    const { data, key, headers } = isStored ? withStoredBytes(item, shared) : item;
+    const payload = data === null ? '"null":true' : `"base64":"${encode(data)}"`;
+    return `${start}${payload}${keyOr(key, sharedKey)}${headers ? headersField(headers) : sharedHeaders}}`;
   });
+}
+
+function checkFields(record: NewRecord, known: Set<string>): void {
+  for (const name of Object.keys(record)) {
+    if (known.has(name)) continue;
+
+    const advice = name === "partition" ? "; to choose a partition, append to client.topic(name, partition)" : "";
+    throw new TypeError(`"${name}" is none of a record's fields data, key, headers${advice}`);
+  }
 }
 
 /**
@@ -157,12 +197,18 @@ function withStoredBytes(record: NewRecord, shared: RecordFields): NewRecord {
   };
 }
 
-function encodeHeaders(headers: NonNullable<RecordFields["headers"]>) {
+function headersField(headers: NonNullable<RecordFields["headers"]>): string {
   const pairs = Symbol.iterator in headers ? [...headers] : Object.entries(headers);
-  return pairs.map((pair) => pair.map((part) => (part === null ? null : { base64: encode(part) })));
+  const listed = pairs.map((pair) => `[${pair.map(headerPart).join()}]`).join();
+  return listed && `,"headers":[${listed}]`;
+}
+
+function headerPart(part: Data | null): string {
+  return part === null ? "null" : `{"base64":"${encode(part)}"}`;
 }
 
 function isData(value: unknown): value is Data {
+  if (typeof value === "string") return true;
   // Unlike `instanceof`, the tag also identifies an array of another realm.
-  return typeof value === "string" || Object.prototype.toString.call(value) === "[object Uint8Array]";
+  return ArrayBuffer.isView(value) && (value as Uint8Array)[Symbol.toStringTag] === "Uint8Array";
 }

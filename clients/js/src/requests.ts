@@ -32,8 +32,8 @@ export interface Request {
   headers?: Record<string, string>;
   /** Whether a lost answer leaves the outcome unknown. */
   writes?: boolean;
-  /** The lines of the body that may have conditions. */
-  conditions?: Line[];
+  /** The lines of JSON that may have conditions. */
+  conditions?: string[];
   /** How long the node may wait before it answers. Each attempt sends the rest as `wait`. */
   waitMs?: number;
   attemptMs?: number;
@@ -269,8 +269,10 @@ export class Attempts {
    * before it checks conditions. So no attempt was stored, and a delayed one will fail too.
    */
   #rulesOutAllAttempts({ code, outcome, details }: GravenError): boolean {
-    const line = this.request.conditions?.[Number(details.line ?? 1) - 1];
-    if (outcome === "unknown" || code !== "conflict" || !line) return outcome === "refused" && code === "fenced";
+    const text = this.request.conditions?.[Number(details.line ?? 1) - 1];
+    if (outcome === "unknown" || code !== "conflict" || !text) return outcome === "refused" && code === "fenced";
+
+    const line = JSON.parse(text) as Line;
     const isOvertaken = Number(details.next_offset) > Number(line.expect);
     const isChanged = "revision" in details && Number(line.if) > 0;
     return isOvertaken || isChanged || ("hold" in line && "offsets" in details);

@@ -1,5 +1,5 @@
 import type { Stream } from "./client.js";
-import { type Data, encode, encodeRecords, type RecordFields, type Records } from "./records.js";
+import { type Data, encode, encodeRecords, type RecordFields, type Records, transactionKey } from "./records.js";
 import { checkOptions, delayText, type Line, position, type Query } from "./requests.js";
 
 /** The offsets of the first and the last appended record. */
@@ -26,7 +26,7 @@ export interface Committed {
 /** Changes that are committed together or not at all. Each method adds lines. */
 export class Transaction {
   /** @internal */
-  readonly lines: Line[] = [];
+  readonly lines: string[] = [];
 
   /**
    * Appends to an existing stream, or to `client.topic(..)`, where each record's key picks its
@@ -38,9 +38,7 @@ export class Transaction {
     const target = partition === null ? named : { stream: partitionName(named.topic, partition) };
     const shared = { ...target, at: position(options.at), in: delayText(options.delay) };
 
-    for (const { key_base64: key, ...line } of encodeRecords(records, options)) {
-      this.#add({ ...shared, record_key: key === undefined ? undefined : { base64: key }, ...line });
-    }
+    for (const line of encodeRecords(records, options, transactionKey, shared)) this.lines.push(line);
     return this;
   }
 
@@ -77,7 +75,7 @@ export class Transaction {
   }
 
   #add(line: Line): this {
-    this.lines.push(line);
+    this.lines.push(JSON.stringify(line));
     return this;
   }
 }

@@ -153,7 +153,7 @@ export class Task extends StoredRecord {
     const { writer, target, cursor } = this.#worker;
     const stream = partitionName(target.stream ?? target.topic, this.partition);
     const line = { cursor, stream, hold: this.#hold, ack: this.#offsets };
-    const committed = await writer.commit([...transaction.lines, line]);
+    const committed = await writer.commit([...transaction.lines, JSON.stringify(line)]);
     this.#isFinished = this.#lease.hasEnded = true;
     return committed;
   }

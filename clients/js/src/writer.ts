@@ -2,7 +2,7 @@
 
 import { type Abortable, abortable } from "./aborts.js";
 import { GravenError } from "./errors.js";
-import type { Answer, Line, Nodes, Query, Request } from "./requests.js";
+import type { Answer, Nodes, Query, Request } from "./requests.js";
 import { SESSION_BYTES_MAX, Sessions, tooLate } from "./sessions.js";
 import { failsEveryRequest } from "./setup.js";
 import type { Committed, Offsets } from "./transactions.js";
@@ -63,12 +63,12 @@ export class Writer {
     this.#sessions = new Sessions(nodes);
   }
 
-  async append(target: Query, terms: Query, lines: Line[], options: WriteOptions): Promise<Ack> {
+  async append(target: Query, terms: Query, lines: string[], options: WriteOptions): Promise<Ack> {
     const topic = wholeTopic(target);
     const isPlain = options.idempotencyKey === undefined && Object.values(terms).every((term) => term === undefined);
     const merges = isPlain && lines.length > 0 && (topic === undefined || this.#partitionCounts.has(topic));
     const query = { format: "json", ...target, ...(isPlain ? undefined : terms) };
-    const request = { method: "POST", path: "/v1/log", query, conditions: [terms] };
+    const request = { method: "POST", path: "/v1/log", query, conditions: isPlain ? [] : [JSON.stringify(terms)] };
 
     const answer = await this.#submit(merges ? JSON.stringify(target) : Symbol(), request, lines, options);
     const { first = null, last = null, partitions = [], scheduled = 0 } = answer;
@@ -76,13 +76,13 @@ export class Writer {
     return { first, last, partitions: byNumber, scheduled };
   }
 
-  async commit(lines: Line[], options: WriteOptions = {}): Promise<Committed> {
+  async commit(lines: string[], options: WriteOptions = {}): Promise<Committed> {
     const request = { method: "POST", path: "/v1/transactions", conditions: [...lines] };
     const { streams = {}, revision = 0, repeated = false } = await this.#submit(Symbol(), request, lines, options);
     return { streams, revision, repeated };
   }
 
-  #submit(lane: Lane, request: Request, lines: Line[], { idempotencyKey, signal }: WriteOptions): Promise<Written> {
+  #submit(lane: Lane, request: Request, lines: string[], { idempotencyKey, signal }: WriteOptions): Promise<Written> {
     signal?.throwIfAborted();
     const isKey = typeof idempotencyKey === "string" && /^[!-~]([ -~]{0,126}[!-~])?$/.test(idempotencyKey);
     if (idempotencyKey !== undefined && !isKey) {
@@ -91,7 +91,7 @@ export class Writer {
     }
 
     const options = { idempotencyKey, signal };
-    const body = lines.map((line) => JSON.stringify(line)).join("\n");
+    const body = lines.join("\n");
     const deadline = performance.now() + this.nodes.timeoutMs;
     const written = new Promise<Written>((resolve, reject) => {
       this.#enqueue(lane, { request, options, body, lineCount: lines.length, deadline, resolve, reject });

@@ -7,7 +7,7 @@ from ._client import ClientCore
 from ._cursors import CursorReader
 from ._feeds import Feed
 from ._readers import Reader, warn
-from ._records import Data, Headers, Record, Records, encode_records
+from ._records import APPEND_KEY, Data, Headers, Record, Records, encode_records
 from ._requests import Duration, Request, Start, delay_text, duration_text, parse_lines, position, segment
 from ._responses import Response
 from ._results import Ack, Committed, Entry, Error, Json, Listing
@@ -54,7 +54,7 @@ async def append(
         "at": position(at),
         "in": delay_text(delay),
     }
-    lines = encode_records(records, key, headers)
+    lines = encode_records(records, key, headers, APPEND_KEY)
     return await self._core.writer().append(self._target, options, lines, idempotency_key)
 
 

@@ -1,6 +1,8 @@
 """Records, and their JSON in both directions."""
 
 import base64
+import json
+from binascii import b2a_base64
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -20,6 +22,12 @@ class NewRecord:
 
 
 Records = Data | NewRecord | Iterable[Data | NewRecord]
+
+# The field with a record's key, in the line of an append and in that of a transaction.
+APPEND_KEY = b',"key_base64":"%b"'
+TRANSACTION_KEY = b',"record_key":{"base64":"%b"}'
+
+_to_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class Record:
@@ -64,34 +72,54 @@ class Record:
         return f"{type(self).__name__}(offset={self.offset}, key={self.key!r}, data={self.data!r})"
 
 
-def encode(data: Data) -> str:
+def encode(data: Data) -> bytes:
     """Encodes bytes, or text as UTF-8, in base64."""
-    return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
+    return b2a_base64(data.encode() if isinstance(data, str) else data, newline=False)
 
 
-def encode_records(records: Records, key: Data | None, headers: Headers | None) -> list[Json]:
-    """Converts records to the lines of `POST /v1/log?format=json`."""
-    if isinstance(records, bytes | str) and key is None and not headers:
-        return [{"base64": encode(records)}]
-    if isinstance(records, Mapping):
+def encode_line(fields: Json) -> bytes:
+    return _to_json(fields).encode()
+
+
+def encode_records(
+    records: Records, key: Data | None, headers: Headers | None, key_field: bytes, target: Json | None = None
+) -> list[bytes]:
+    """Converts records to lines of JSON, each of which also has the fields of `target`.
+
+    The lines are built from templates, because base64 needs no escapes and a JSON encoder is several times slower.
+    """
+    if isinstance(records, bytes | str | bytearray | memoryview | NewRecord):
+        records = [records]
+    elif isinstance(records, Mapping):
         raise TypeError("a record must be bytes or str; encode the mapping first, for example with json.dumps")
-    lines, shared_headers = [], _encode_headers(headers or ())
-    for item in [records] if isinstance(records, Data | NewRecord) else records:
-        record = item if isinstance(item, NewRecord) else NewRecord(item)
-        if item is None:
+
+    start = encode_line(target)[:-1] + b"," if target else b"{"
+    shared_key = b"" if key is None else key_field % encode(key)
+    shared_headers = _headers_field(headers) if headers else b""
+    shared = shared_key + shared_headers
+
+    lines = []
+    for record in records:
+        if isinstance(record, NewRecord):
+            data = b'"null":true' if record.data is None else b'"base64":"%b"' % encode(record.data)
+            own_key = shared_key if record.key is None else key_field % encode(record.key)
+            own_headers = shared_headers if record.headers is None else _headers_field(record.headers)
+            lines.append(b"%b%b%b%b}" % (start, data, own_key, own_headers))
+        elif record is None:
             raise TypeError("a record must be bytes or str; a tombstone is NewRecord(None, key=..)")
-        line: Json = {"null": True} if record.data is None else {"base64": encode(record.data)}
-        if (own_key := key if record.key is None else record.key) is not None:
-            line["key_base64"] = encode(own_key)
-        if own_headers := shared_headers if record.headers is None else _encode_headers(record.headers):
-            line["headers"] = own_headers
-        lines.append(line)
+        else:
+            lines.append(b'%b"base64":"%b"%b}' % (start, encode(record), shared))
     return lines
 
 
-def _encode_headers(headers: Headers) -> list[list[Json | None]]:
+def _headers_field(headers: Headers) -> bytes:
     pairs = headers.items() if isinstance(headers, Mapping) else headers
-    return [[None if part is None else {"base64": encode(part)} for part in (name, value)] for name, value in pairs]
+    listed = b",".join([b"[%b,%b]" % (_header_part(name), _header_part(value)) for name, value in pairs])
+    return listed and b',"headers":[%b]' % listed
+
+
+def _header_part(part: Data | None) -> bytes:
+    return b"null" if part is None else b'{"base64":"%b"}' % encode(part)
 
 
 def _decode(value: str | Json) -> bytes:

@@ -56,8 +56,8 @@ class Request(Generic[T]):
     headers: dict[str, str] = field(default_factory=dict)
     # Whether a lost answer leaves the outcome unknown.
     writes: bool = False
-    # The lines of the body that may have conditions.
-    conditions: Sequence[Json] = ()
+    # The lines of JSON that may have conditions.
+    conditions: Sequence[bytes] = ()
     # The error code that is a result, and goes to `parse`.
     tolerates: str | None = None
     # How long the node may wait before it answers. Each attempt sends the rest as the parameter `wait`.
@@ -223,7 +223,7 @@ class Attempts:
         lines, details = self._request.conditions, error.details
         if error.outcome == "unknown" or error.code != "conflict" or not lines:
             return error.outcome == "refused" and error.code == "fenced"
-        line = lines[details.get("line", 1) - 1]
+        line = json.loads(lines[details.get("line", 1) - 1])
         is_overtaken = "expect" in line and details.get("next_offset", 0) > line["expect"]
         is_changed = "revision" in details and line.get("if", 0) > 0
         return is_overtaken or is_changed or ("hold" in line and "offsets" in details)

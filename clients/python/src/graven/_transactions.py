@@ -3,7 +3,7 @@
 from datetime import datetime
 from typing import Protocol, Self
 
-from ._records import Data, Headers, Records, encode, encode_records
+from ._records import TRANSACTION_KEY, Data, Headers, Records, encode, encode_line, encode_records
 from ._requests import Duration, delay_text, position
 from ._results import Json
 
@@ -20,7 +20,7 @@ class Transaction:
     """Changes that are committed together or not at all. Each method adds lines, and returns the transaction."""
 
     def __init__(self) -> None:
-        self._lines: list[Json] = []
+        self._lines: list[bytes] = []
 
     def append(
         self,
@@ -39,11 +39,9 @@ class Transaction:
         target: Json = {"stream": stream} if isinstance(stream, str) else stream._target
         if target.get("partition") is not None:
             target = {"stream": partition_name(target["topic"], target["partition"])}
-        shared = {**target, "at": position(at), "in": delay_text(delay)}
+        shared = _given({**target, "at": position(at), "in": delay_text(delay)})
 
-        for line in encode_records(records, key, headers):
-            record_key = {"base64": line.pop("key_base64")} if "key_base64" in line else None
-            self._add(**shared, record_key=record_key, **line)
+        self._lines += encode_records(records, key, headers, TRANSACTION_KEY, shared)
         return self
 
     def expect(self, stream: str, offset: int) -> Self:
@@ -52,11 +50,10 @@ class Transaction:
 
     def put(self, key: str, value: Data, *, if_revision: int | None = None) -> Self:
         """Sets a key. With `if_revision` it must be at that revision; 0 if it must not exist."""
-        return self._add(key=key, base64=encode(value), **{"if": if_revision})
+        return self._add(key=key, base64=encode(value).decode(), **{"if": if_revision})
 
     def delete(self, key: str, *, if_revision: int | None = None) -> Self:
-        self._add(key=key, **{"if": if_revision})
-        self._lines[-1]["value"] = None
+        self._lines.append(encode_line({**_given({"key": key, "if": if_revision}), "value": None}))
         return self
 
     def expect_key(self, key: str, revision: int) -> Self:
@@ -72,8 +69,12 @@ class Transaction:
         return self._add(lock=lock.fence)
 
     def _add(self, **fields: object) -> Self:
-        self._lines.append({name: value for name, value in fields.items() if value is not None})
+        self._lines.append(encode_line(_given(fields)))
         return self
+
+
+def _given(fields: Json) -> Json:
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def partition_name(topic: str, partition: int | None) -> str:

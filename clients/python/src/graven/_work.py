@@ -10,7 +10,7 @@ from ._client import ClientCore
 from ._forks import process_id
 from ._leases import Lease, end_of, waits
 from ._readers import Source
-from ._records import Record
+from ._records import Record, encode_line
 from ._requests import Duration, Request, duration_text, parse_lines, segment
 from ._results import Committed, Error, Json
 from ._runtime import Job
@@ -57,7 +57,7 @@ class Hold:
         stream = partition_name(self._query.get("stream") or self._query["topic"], self._query["partition"])
         line = {"cursor": self._worker.cursor, "stream": stream, "hold": self._query["hold"], "ack": self._offsets}
         self.claim()
-        committed = await self._worker.core.writer().commit([*transaction._lines, line])
+        committed = await self._worker.core.writer().commit([*transaction._lines, encode_line(line)])
         self.is_finished = self.lease.has_ended = True
         return committed
 

@@ -5,7 +5,6 @@ Callers take no lock and own no session, so a signal or a cancellation may inter
 
 import copy
 import itertools
-import json
 import re
 import threading
 import time
@@ -13,6 +12,7 @@ from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 
+from ._records import encode_line
 from ._requests import Request
 from ._responses import Response
 from ._results import Ack, Committed, Error, Json, Offsets
@@ -28,8 +28,6 @@ TOPICS_MAX = 4096
 # A merged request stays small, because its time limit grows with its size.
 MERGED_BYTES_MAX = SESSION_BYTES_MAX // 2
 
-_to_json = json.JSONEncoder(separators=(",", ":")).encode
-
 
 @dataclass(eq=False, slots=True)
 class _Write:
@@ -42,7 +40,7 @@ class _Write:
     result: Promise[Ack | Committed]
     # Writes of one lane are merged, and have one request in flight.
     lane: Hashable
-    conditions: Sequence[Json] = ()
+    conditions: Sequence[bytes] = ()
     is_wanted: bool = True
 
 
@@ -56,11 +54,11 @@ class Writer:
         self._busy: set[Hashable] = set()
         self._partition_counts: dict[str, int] = {}
 
-    async def append(self, target: Json, options: Json, lines: list[Json], idempotency_key: str | None) -> Ack:
+    async def append(self, target: Json, options: Json, lines: list[bytes], idempotency_key: str | None) -> Ack:
         options = {name: value for name, value in options.items() if value is not None}
         write = self._prepare("/v1/log", {**target, **options, "format": "json"}, lines, idempotency_key)
         if "expect" in options:
-            write.conditions = [options]
+            write.conditions = [encode_line(options)]
 
         topic = _whole_topic(target)
         if lines and not options and idempotency_key is None and (topic is None or topic in self._partition_counts):
@@ -70,7 +68,7 @@ class Writer:
         assert isinstance(ack, Ack)
         return ack
 
-    async def commit(self, lines: list[Json], idempotency_key: str | None = None) -> Committed:
+    async def commit(self, lines: list[bytes], idempotency_key: str | None = None) -> Committed:
         write = self._prepare("/v1/transactions", {}, lines, idempotency_key)
         write.conditions = list(lines)
 
@@ -78,11 +76,11 @@ class Writer:
         assert isinstance(committed, Committed)
         return committed
 
-    def _prepare(self, path: str, query: Json, lines: list[Json], key: str | None) -> _Write:
+    def _prepare(self, path: str, query: Json, lines: list[bytes], key: str | None) -> _Write:
         if key is not None and not re.fullmatch(r"[!-~]([ -~]{0,126}[!-~])?", key):
             raise Error("usage", "an idempotency key has 1 to 128 printable ASCII characters, and no space at an end")
 
-        body = "\n".join(map(_to_json, lines)).encode()
+        body = b"\n".join(lines)
         deadline = time.monotonic() + self.transport.nodes.timeout_s
         return _Write(path, query, body, len(lines), key, deadline, self.transport.runtime.promise(), object())
 
