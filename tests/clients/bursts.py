@@ -40,6 +40,23 @@ def a_burst_over_tls_shares_connections(case: Case) -> None:
     assert proxy.connections <= 5 * ADMITTED_MAX, proxy.connections
 
 
+def a_first_burst_to_a_topic_is_merged(case: Case) -> None:
+    proxy, client = case.proxied()
+    topic = case.topic(client)
+    is_open = threading.Event()
+    proxy.rewrite = lambda request: request if is_open.wait(PATIENCE_S) else b""
+
+    appends = [topic.submit("append", {"$record": {"data": "a", "key": str(number)}}) for number in range(100)]
+    # The driver begins calls in order, so this one follows the appends.
+    client.log()
+    is_open.set()
+
+    places = {(number, offsets["first"]) for ack in results(appends) for number, offsets in ack.partitions.items()}
+    assert len(places) == len(appends)
+    requests = sum(request.startswith(b"POST /v1/log") for request in proxy.requests)
+    assert requests < len(appends) / 2, requests
+
+
 def a_burst_uses_open_connections_while_handshakes_hang(case: Case) -> None:
     dice = case.dice()
     proxy, client = proxied_with_tls(case)

@@ -110,6 +110,7 @@ class Suite:
             bursts.a_burst_delays_no_renewal,
             bursts.a_burst_at_a_silent_node_ends_by_its_deadline,
             bursts.a_call_overtakes_a_burst_of_followers,
+            bursts.a_first_burst_to_a_topic_is_merged,
         )
         for name, check in checks.items():
             self.check(name, check)

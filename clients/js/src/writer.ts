@@ -64,9 +64,8 @@ export class Writer {
   }
 
   async append(target: Query, terms: Query, lines: string[], options: WriteOptions): Promise<Ack> {
-    const topic = wholeTopic(target);
     const isPlain = options.idempotencyKey === undefined && Object.values(terms).every((term) => term === undefined);
-    const merges = isPlain && lines.length > 0 && (topic === undefined || this.#partitionCounts.has(topic));
+    const merges = isPlain && lines.length > 0;
     const query = { format: "json", ...target, ...(isPlain ? undefined : terms) };
     const request = { method: "POST", path: "/v1/log", query, conditions: isPlain ? [] : [JSON.stringify(terms)] };
 
@@ -126,11 +125,23 @@ export class Writer {
       if (batches.length) this.#waiting.set(lane, batches);
 
       this.#busy.add(lane);
-      void this.#store(writes).then(() => {
+      void this.#storeBatch(writes).then(() => {
         this.#busy.delete(lane);
         this.#dispatch();
       });
     }
+  }
+
+  /**
+   * The first append to a topic goes alone, to learn the partition count. Without that count, the
+   * answer to a retry could not be divided among merged appends.
+   */
+  async #storeBatch(writes: Write[]): Promise<void> {
+    const topic = wholeTopic(writes[0]?.request.query ?? {});
+    if (topic === undefined || this.#partitionCounts.has(topic)) return this.#store(writes);
+
+    await this.#store(writes.slice(0, 1));
+    await this.#store(writes.slice(1));
   }
 
   async #store(writes: Write[]): Promise<void> {
@@ -170,7 +181,6 @@ export class Writer {
     const key = last.options.idempotencyKey;
     let stored = key === undefined ? await this.#sessions.send(request, last.deadline) : undefined;
     if (!stored && topic !== undefined && batch.length > 1) {
-      this.#partitionCounts.delete(topic);
       throw new GravenError("usage", "without a session, appends to a topic must be sent one by one");
     }
     stored ??= await this.#sessions.sendWithKey(request, last.deadline, key);

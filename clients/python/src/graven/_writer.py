@@ -60,8 +60,7 @@ class Writer:
         if "expect" in options:
             write.conditions = [encode_line(options)]
 
-        topic = _whole_topic(target)
-        if lines and not options and idempotency_key is None and (topic is None or topic in self._partition_counts):
+        if lines and not options and idempotency_key is None:
             write.lane = tuple(target.items())
 
         ack = await self._submit(write)
@@ -98,7 +97,8 @@ class Writer:
     async def _drain(self) -> None:
         while batch := self._next_batch():
             try:
-                await self._store(batch)
+                for part in self._parts_of(batch):
+                    await self._store(part)
                 # Lets the callers queue their next appends.
                 await self.transport.runtime.sleep(0)
             except BaseException as cause:
@@ -126,6 +126,14 @@ class Writer:
                 self._waiting[lane] = queue
             self._busy.add(lane)
             return batch
+
+    def _parts_of(self, batch: list[_Write]) -> list[list[_Write]]:
+        """The first append to a topic goes alone, to learn the partition count.
+
+        Without that count, the answer to a retry could not be divided among merged appends.
+        """
+        topic = _whole_topic(batch[0].query)
+        return [batch] if topic is None or topic in self._partition_counts else [batch[:1], batch[1:]]
 
     def _sort_inbox(self) -> None:
         while self._inbox:
@@ -179,7 +187,6 @@ class Writer:
         stored = None if last.idempotency_key else await self._sessions.send(request, last.deadline)
         if not stored:
             if topic is not None and len(batch) > 1:
-                self._partition_counts.pop(topic, None)
                 raise Error("usage", "without a session, appends to a topic must be sent one by one")
             stored = Stored(await self._sessions.send_with_key(request, last.deadline, last.idempotency_key), True)
 
