@@ -17,7 +17,7 @@ class Application:
         self.topic = self.client.topic(case.name)
         self.topic.append("kept")
         self.client.stream(f"idle-{case.name}").append("kept")
-        assert texts(self.topic.read(cursor="c")) == ["kept"]
+        assert texts(self.topic.read(cursor="c", commit="next")) == ["kept"]
         self.readers: list[Any] = []
 
     def read_lost_records(self) -> None:
@@ -31,7 +31,7 @@ class Application:
         assert texts(self.idle, 1) == ["kept"]
 
         # The record counts as handled only at the next call, so its commit comes after the return.
-        self.consumer = self.topic.read(cursor="c", follow=True)
+        self.consumer = self.topic.read(cursor="c", commit="next", follow=True)
         assert texts(self.consumer, 1) == ["lost"]
 
         revision = self.client.put(name, "lost").revision
@@ -54,12 +54,12 @@ class Application:
         with raises("conflict"):
             next(self.consumer)
         self.consumer.leave_loop()
-        assert texts(self.topic.read(cursor="c")) == ["new"] * 30
+        assert texts(self.topic.read(cursor="c", commit="next")) == ["new"] * 30
 
         wide = self.client.topic(f"wide-{self.case.name}")
         wide.create(partitions=2)
         self.client.topic(f"wide-{self.case.name}", 1).append("new")
-        assert [texts(wide.read(cursor="c")) for _ in range(2)] == [["new"], []]
+        assert [texts(wide.read(cursor="c", commit="next")) for _ in range(2)] == [["new"], []]
 
 
 def restart(cluster: Cluster) -> None:

@@ -68,7 +68,7 @@ def a_missed_tombstone_fails_a_running_read_and_a_resumed_one(case: Case) -> Non
             next(read)
 
     case.cluster.run("cursor", "set", "table", "1", "--stream", case.name)
-    for start in ({"after": positions[-1]}, {"cursor": "table"}):
+    for start in ({"after": positions[-1]}, {"cursor": "table", "commit": "next"}):
         with raises("conflict"):
             next(topic.read(**start))
 
@@ -85,7 +85,7 @@ def a_replay_that_reconnects_does_not_fail_for_earlier_tombstones(case: Case) ->
 
     proxy, client = case.proxied()
     proxy.cut_after = CUT_BYTES
-    reads = [client.stream(case.name).read(), client.topic(case.name).read(follow=True, cursor="new")]
+    reads = [client.stream(case.name).read(), client.topic(case.name).read(follow=True, cursor="new", commit="next")]
     assert [next(read).text for read in reads] == ["kept", "kept"]
     wait_for("the cuts", lambda: proxy.faults >= len(reads))
 

@@ -14,7 +14,15 @@ function decode(_, value) {
   if (value?.$seconds !== undefined) return value.$seconds * 1000;
   if (value?.$time !== undefined) return new Date(value.$time * 1000);
   if (value?.$collect !== undefined) return (error) => value.$collect.codes.push(error.code);
+  if (value?.$handle !== undefined) return (given) => handle(...value.$handle, given);
   return value?.$record ?? value;
+}
+
+async function handle(collector, failsAt, given) {
+  await Promise.resolve();
+  const texts = [given].flat().map(({ text }) => text);
+  if (texts.includes(failsAt)) throw Object.assign(new Error("the handler has failed"), { name: "HandlerError" });
+  collector.calls.push(Array.isArray(given) ? texts : given.text);
 }
 
 /** Python has dictionaries for the fields `streams` and `partitions`, and objects elsewhere. */
@@ -56,7 +64,7 @@ async function exit(on, message) {
 
 async function run({ on, name, args, options }) {
   if (args === null) return on[camel(name)];
-  if (name === "$errors") return { codes: [] };
+  if (name === "$collector") return { codes: [], calls: [] };
   if (name === "$next") return (await on.next()).value;
   if (name === "$line") return lineOf((await on.next()).value);
   if (name === "$close") return (await on.return()).value;

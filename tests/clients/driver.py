@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import dataclasses
+import functools
 import inspect
 import itertools
 import json
@@ -31,6 +32,8 @@ def decode(value: dict[str, Any]) -> Any:
             return datetime.fromtimestamp(seconds, UTC)
         case {"$collect": errors}:
             return errors.append
+        case {"$handle": [collector, fails_at]}:
+            return functools.partial(collector.handle_later if IS_ASYNC else collector.handle, fails_at)
         case {"$record": fields}:
             return graven.NewRecord(**fields)
     return value
@@ -59,14 +62,29 @@ def line_of(record: graven.Record) -> str:
     return json.dumps({**line, "null": record.is_null, "base64": base64.b64encode(record.data).decode()})
 
 
-class Errors:
-    """Collects the errors that a client passes to a function."""
+class HandlerError(Exception):
+    pass
+
+
+class Collector:
+    """Collects the errors and the records that a client passes to functions."""
 
     def __init__(self) -> None:
         self.codes: list[str] = []
+        self.calls: list[str | list[str]] = []
 
     def append(self, error: graven.Error) -> None:
         self.codes.append(error.code)
+
+    def handle(self, fails_at: str | None, given: graven.Record | list[graven.Record]) -> None:
+        texts = [record.text for record in (given if isinstance(given, list) else [given])]
+        if fails_at in texts:
+            raise HandlerError
+        self.calls.append(texts if isinstance(given, list) else given.text)
+
+    async def handle_later(self, fails_at: str | None, given: graven.Record | list[graven.Record]) -> None:
+        await asyncio.sleep(0)
+        self.handle(fails_at, given)
 
 
 @dataclasses.dataclass
@@ -80,8 +98,8 @@ class Call:
     def start(self) -> Any:
         """Returns the result, or an awaitable of it."""
         name, args, a = self.name, self.args, "a" if IS_ASYNC else ""
-        if name == "$errors":
-            return Errors()
+        if name == "$collector":
+            return Collector()
         if name == "Client" and IS_ASYNC:
             name = "AsyncClient"
         elif name in ("$next", "$line"):

@@ -174,8 +174,8 @@ class Run:
             "the scheduled records", lambda: not self.case.cluster.get(f"/v1/streams/{self.case.name}")["scheduled"]
         )
         stored = texts(self.direct.topic(self.case.name).read())
-        assert stored == texts(topic.read(cursor="c")) == texts(topic.read(follow=True), len(stored))
-        assert texts(topic.read(cursor="c")) == []
+        assert stored == texts(topic.read(cursor="c", commit="next")) == texts(topic.read(follow=True), len(stored))
+        assert texts(topic.read(cursor="c", commit="next")) == []
         return stored
 
     def changes(self) -> list[str]:

@@ -53,7 +53,7 @@ function block(ms) {
 const checks = {
   async aReaderThatNeverYieldsStoresItsCursor(name) {
     await client.stream(name).append(Array(20).fill("a"));
-    for await (const { offset } of client.stream(name).read({ cursor: "c" })) {
+    for await (const { offset } of client.stream(name).read({ cursor: "c", commit: "next" })) {
       const answer = execFileSync("curl", ["-fsS", "-XPOST", `${url}/v1/cursors/c?stream=${name}`]);
       const [stored] = JSON.parse(answer).offsets;
       if (stored) return assert.ok(stored <= offset);
@@ -77,7 +77,7 @@ const checks = {
 
     // One commit could overlap the loop by chance, if its timer fires just between two records.
     const overlapped = new Set();
-    for await (const { offset } of new Client(url, { timeout, fetch: slowly }).stream(name).read({ cursor: "c" })) {
+    for await (const { offset } of new Client(url, { timeout, fetch: slowly }).stream(name).read({ cursor: "c", commit: "next" })) {
       if (storing) overlapped.add(storing);
       if (overlapped.size === 3) break;
 
@@ -166,8 +166,29 @@ const checks = {
     };
 
     const stream = new Client(url, { timeout, fetch: hangingOnce }).stream(name);
-    await assert.rejects(all(stream.read({ cursor: "c", signal: stop.signal })), { name: "AbortError" });
-    assert.deepEqual(await all(stream.read({ cursor: "c" })), []);
+    await assert.rejects(all(stream.read({ cursor: "c", commit: "next", signal: stop.signal })), { name: "AbortError" });
+    assert.deepEqual(await all(stream.read({ cursor: "c", commit: "next" })), []);
+  },
+
+  async anAbortEndsConsumeAndStoresWhatWasDone(name) {
+    const stream = client.stream(name);
+    const unread = async (cursor) => (await all(stream.read({ cursor, commit: "manual" }))).map(({ text }) => text);
+    await stream.append(["a", "b", "c"]);
+
+    // A single record, a full batch, and a batch after which the read waits.
+    for (const [batch, rest] of [[undefined, ["b", "c"]], [2, ["c"]], [9, []]]) {
+      const stop = new AbortController();
+      const abortAndFinish = async () => {
+        stop.abort();
+        await new Promise((resume) => setTimeout(resume));
+      };
+      const consuming = stream.consume(`c${batch}`, abortAndFinish, { batch, signal: stop.signal });
+      await assert.rejects(consuming, (error) => error === stop.signal.reason);
+      assert.deepEqual(await unread(`c${batch}`), rest);
+    }
+
+    await assert.rejects(stream.consume("c", function* () {}), TypeError);
+    assert.deepEqual(await unread("c"), ["a", "b", "c"]);
   },
 
   async aThrownValueWithoutTextFailsItsTask(name) {
@@ -217,7 +238,8 @@ const checks = {
       (own, signal) => own.get(name, { signal }),
       (own, signal) => own.keys(name, { signal }),
       (own, signal) => own.delete(name, { signal }),
-      (own, signal) => all(own.stream(name).read({ cursor: "c", signal })),
+      (own, signal) => all(own.stream(name).read({ cursor: "c", commit: "next", signal })),
+      (own, signal) => own.stream(name).consume("d", () => undefined, { follow: false, signal }),
       (own, signal) => own.lock(name, () => undefined, { ttl: HOUR, wait: timeout, signal }),
       async (own, signal) => assert.equal((await own.stream(name).work("w", { ...queue, signal }).next()).value.offset, 0),
     ];

@@ -23,7 +23,7 @@ from typing import Any
 import anyio
 import graven
 
-from nodes import IS_LONG, PATIENCE_S, Proxy
+from nodes import IS_LONG, PATIENCE_S, Proxy, wait_for
 
 URL, TOPIC, SECURE_URL, CA = sys.argv[1:]
 # No lease ends by itself during a check.
@@ -142,7 +142,7 @@ def an_event_loop_that_ends_releases_its_task_and_stores_its_cursor(name: str) -
             break
 
     async def read() -> None:
-        async for record in stream.read(cursor="c", follow=True):
+        async for record in stream.read(cursor="c", commit="next", follow=True):
             if record.text == "b":
                 break
 
@@ -150,7 +150,68 @@ def an_event_loop_that_ends_releases_its_task_and_stores_its_cursor(name: str) -
     assert_released(name)
     asyncio.run(stream.append("b"))
     asyncio.run(read())
-    assert [record.text for record in client.stream(name).read(cursor="c")] == ["b"]
+    assert [record.text for record in client.stream(name).read(cursor="c", commit="next")] == ["b"]
+
+
+def unread(name: str) -> list[str]:
+    return [record.text for record in client.stream(name).read(cursor="c", commit="manual")]
+
+
+@check
+def an_interrupt_ends_consume_and_stores_what_was_done(name: str) -> None:
+    client.stream(name).append(["a", "b", "c"])
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    def interrupt_at_b(record: graven.Record) -> None:
+        if record.text == "b":
+            signal.raise_signal(signal.SIGINT)
+
+    with contextlib.suppress(KeyboardInterrupt):
+        client.stream(name).consume("c", interrupt_at_b)
+    # Another client does not wait for this one's background work.
+    others = graven.Client(URL, timeout=PATIENCE_S).stream(name).read(cursor="c", commit="manual")
+    assert [record.text for record in others] == ["b", "c"]
+
+    def interrupt_when_idle() -> None:
+        wait_for("the cursor", lambda: not unread(name))
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+
+    with contextlib.suppress(KeyboardInterrupt):
+        threading.Thread(target=interrupt_when_idle).start()
+        client.stream(name).consume("c", lambda _: None)
+
+
+@check
+async def a_cancelled_consume_stores_what_was_done(name: str) -> None:
+    client.stream(name).append(["a", "b", "c"])
+    is_at_b = asyncio.Event()
+
+    async def hang_at_b(record: graven.Record) -> None:
+        if record.text == "b":
+            is_at_b.set()
+            await asyncio.sleep(HOUR)
+
+    consuming = asyncio.create_task(async_client.stream(name).consume("c", hang_at_b))
+    await is_at_b.wait()
+    consuming.cancel()
+    await asyncio.wait([consuming])
+    assert consuming.cancelled()
+    assert unread(name) == ["b", "c"]
+
+
+@check
+def a_handler_whose_body_would_not_run_is_refused(name: str) -> None:
+    client.stream(name).append("a")
+
+    async def coroutine(_: graven.Record) -> None: ...
+
+    def generator(record: graven.Record) -> Iterator[graven.Record]:
+        yield record
+
+    for handler in (coroutine, generator):
+        with contextlib.suppress(TypeError):
+            client.stream(name).consume("c", handler, follow=False)
+        assert unread(name) == ["a"]
 
 
 @check
@@ -324,7 +385,7 @@ async def errors_are_those_of_the_client(name: str) -> None:
 @check
 async def a_reader_that_never_awaits_stores_its_cursor(name: str) -> None:
     client.stream(name).append(["a"] * 20)
-    async for record in async_client.stream(name).read(cursor="c"):
+    async for record in async_client.stream(name).read(cursor="c", commit="next"):
         with urllib.request.urlopen(f"{URL}/v1/cursors/c?stream={name}", b"", PATIENCE_S) as response:
             [stored] = json.load(response)["offsets"]
         if stored:
@@ -349,7 +410,7 @@ async def a_quick_reader_goes_on_while_its_cursor_is_stored(name: str) -> None:
 
     proxy = Proxy(int(URL.rpartition(":")[2]))
     proxy.rewrite = delay_commits
-    async for record in graven.AsyncClient(proxy.url, timeout=PATIENCE_S).stream(name).read(cursor="c"):
+    async for record in graven.AsyncClient(proxy.url, timeout=PATIENCE_S).stream(name).read(cursor="c", commit="next"):
         if is_storing.is_set():
             break
 

@@ -63,7 +63,7 @@ def a_topic_is_not_read_as_a_stream(case: Case) -> None:
     direct.stream(case.name).append(["first", LARGE])
     proxy.cut_after = CUT_BYTES
     reconnecting = client.stream(case.name).read(follow=True)
-    connected = direct.stream(case.name).read(follow=True, cursor="c")
+    connected = direct.stream(case.name).read(follow=True, cursor="c", commit="next")
     assert texts(reconnecting, 1) + texts(connected, 2) == ["first", "first", LARGE]
 
     case.cluster.run("stream", "set", case.name, "--partitions=2")
@@ -74,10 +74,10 @@ def a_topic_is_not_read_as_a_stream(case: Case) -> None:
     connected.leave_loop()
 
     stream = direct.stream(case.name)
-    for items in (stream.read(), stream.read(cursor="c"), stream.work("w")):
+    for items in (stream.read(), stream.read(cursor="c", commit="next"), stream.work("w")):
         with raises("usage"):
             next(items)
-    assert texts(direct.topic(case.name, 0).read(cursor="c")) == ["last"]
+    assert texts(direct.topic(case.name, 0).read(cursor="c", commit="next")) == ["last"]
 
     # A node without a leader answers with 200, but the follower has not begun.
     with socket.create_server((HOST, 0)) as leaderless:
@@ -118,7 +118,7 @@ def a_read_from_a_time_fails_for_later_trims(case: Case) -> None:
     assert gaps.codes == ["trimmed"]
 
     gaps, report = case.gaps()
-    assert texts(topic.read(start="@-1h", cursor="c", skip_trimmed=report)) == ["first", LARGE, "last"]
+    assert texts(topic.read(start="@-1h", cursor="c", commit="next", skip_trimmed=report)) == ["first", LARGE, "last"]
     assert set(gaps.codes) == {"trimmed"}
 
 
@@ -175,10 +175,10 @@ def a_new_cursor_obeys_its_start_or_fails(case: Case) -> None:
     second = list(topic.read())[1]
 
     with raises("trimmed"):
-        next(topic.read(start=second.log_offset, cursor="before-the-trim"))
+        next(topic.read(start=second.log_offset, cursor="before-the-trim", commit="next"))
     for source in (topic, case.client().stream(f"{case.name}/1")):
         with raises("usage"):
-            next(source.read(start="@2199-01-01T00:00:00Z", cursor="future"))
+            next(source.read(start="@2199-01-01T00:00:00Z", cursor="future", commit="next"))
 
 
 @scenario
@@ -188,7 +188,7 @@ def a_reader_does_not_move_the_cursor_of_a_later_stream(case: Case) -> None:
         name = f"{case.name}-{kind}"
         source = getattr(client, kind)(name)
         source.append("old")
-        read = source.read(cursor="reader")
+        read = source.read(cursor="reader", commit="next")
         assert next(read).text == "old"
 
         case.cluster.run("stream", "drop", name)
@@ -196,7 +196,7 @@ def a_reader_does_not_move_the_cursor_of_a_later_stream(case: Case) -> None:
         case.cluster.run("cursor", "set", "reader", "0", "--stream", name)
         with raises("not_found"):
             next(read)
-        assert texts(source.read(cursor="reader")) == ["new"]
+        assert texts(source.read(cursor="reader", commit="next")) == ["new"]
 
 
 def a_wide_cursor_is_stored_together_and_in_full(case: Case) -> None:
@@ -220,11 +220,11 @@ def a_wide_cursor_is_stored_together_and_in_full(case: Case) -> None:
 
     proxy, client = case.proxied()
     proxy.rewrite = delay_commits
-    read = client.topic(case.name).read(cursor="c", follow=True)
+    read = client.topic(case.name).read(cursor="c", commit="next", follow=True)
     taken = list(itertools.islice(read.lines(), count - dice.randrange(20)))
     read.leave_loop()
 
-    again = list(direct.read(cursor="c").lines())
+    again = list(direct.read(cursor="c", commit="next").lines())
     assert len(again) == count - len(taken) + 1, f"{len(again)} of {count} records come after {len(taken)}"
     assert json.loads(again[0]) == json.loads(taken[-1])
     assert max(overlaps) > 2, "the partitions are stored one after the other"

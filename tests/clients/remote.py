@@ -3,8 +3,9 @@
 A call is a line of JSON: `id`, the object that it is `on`, `name`, `args` (null reads a field) and `options`. The
 names `$next`, `$close`, `$enter` and `$exit` stand for each language's loops and blocks. `$line` is `$next`
 with the record as a line of JSON, as over HTTP. The answer has `id`, and `result` or `error`. Values that JSON lacks
-are objects with one field that begins with `$`. `$errors` makes an object with a list `codes`, and `$collect` is a
-function that adds an error's code to that list.
+are objects with one field that begins with `$`. `$collector` makes an object with the lists `codes` and `calls`.
+`$collect` is a function that adds an error's code to the first. `$handle` is a handler that adds the text of its
+record, or the texts of its batch, to the second; for a given text it raises `HandlerError` instead.
 """
 
 import itertools

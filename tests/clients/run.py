@@ -22,6 +22,7 @@ import cold_copies
 import compaction
 import credentials
 import faults
+import handlers
 import openapi
 import outages
 import positions
@@ -158,6 +159,7 @@ class Suite:
         copied = self.cases("cold", self.cluster(1))
         checks["cold-copy"] = functools.partial(cold_copies.clients_outlive_a_return_to_a_cold_copy, copied)
         scenarios = [faults.random_faults_neither_repeat_a_write_nor_hide_one, *sessions.SCENARIOS, *SCENARIOS]
+        scenarios += handlers.SCENARIOS
         self.together(checks | self.for_each_client(proxied, *scenarios))
         self.bursts(proxied, secured)
         self.together(self.slow_paths(proxied, secured))

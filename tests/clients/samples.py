@@ -30,7 +30,7 @@ def run(*command: str | Path, cwd: Path, env: dict[str, str] | None = None, stat
 def examples(cluster: Cluster, home: Path, env: dict[str, str]) -> None:
     for name in ("jobs.py", "bank.py", "feed.py"):
         text = (ROOT / "examples" / name).read_text()
-        assert len(text.splitlines()) <= 15, name
+        assert len(text.splitlines()) <= 20, name
         (home / name).write_text(cluster.with_own_ports(text))
     python = functools.partial(run, sys.executable, cwd=home, env=env)
 
@@ -65,11 +65,15 @@ def examples(cluster: Cluster, home: Path, env: dict[str, str]) -> None:
 
 
 def tutorial(cluster: Cluster, home: Path, client: str, interpreter: str | Path, env: dict[str, str] | None) -> None:
-    """Runs the program in the README of `client`, and compares what it prints. Only one may run at a time."""
-    blocks = dict(re.findall(r"```(\w+)\n(.*?)```", (ROOT / "clients" / client / "README.md").read_text(), re.S))
-    program = home / ("fruit.py" if client == "python" else "fruit.mjs")
-    program.write_text(cluster.with_own_ports(blocks[client]))
-    assert run(interpreter, program, cwd=home, env=env) == blocks["text"]
+    """Runs the programs in the README of `client`, and compares what they print. Only one may run at a time."""
+    readme = (ROOT / "clients" / client / "README.md").read_text()
+    programs = re.findall(rf"```{client}\n(.*?)```\s+```text\n(.*?)```", readme, re.S)
+    assert len(programs) == 2 and len(programs[0][0].splitlines()) <= 10
+
+    file = home / ("tutorial.py" if client == "python" else "tutorial.mjs")
+    for program, printed in programs:
+        file.write_text(cluster.with_own_ports(program))
+        assert run(interpreter, file, cwd=home, env=env) == printed
 
 
 def tutorials(cluster: Cluster, home: Path, env: dict[str, str], js: Path) -> None:

@@ -38,7 +38,7 @@ class Case:
 
     def gaps(self) -> tuple[Any, dict[str, Any]]:
         """An object whose `codes` are those of the gaps that reads have skipped, and their `skip_trimmed`."""
-        errors = self.graven.submit("$errors").result(PATIENCE_S)
+        errors = self.graven.submit("$collector").result(PATIENCE_S)
         return errors, {"$collect": errors}
 
     def topic(self, client: Any) -> Any:

@@ -178,22 +178,22 @@ def a_read_resumes_at_its_cursor(case: Case) -> None:
     topic = case.topic(client)
     topic.append("old")
     for cursor, source in enumerate([topic, client.topic(case.name, 2)]):
-        assert texts(source.read(cursor=str(cursor), start="end")) == []
+        assert texts(source.read(cursor=str(cursor), commit="next", start="end")) == []
         for text in "abc":
             source.append(text, key=text)
 
-        records = source.read(cursor=str(cursor), follow=True)
+        records = source.read(cursor=str(cursor), commit="next", follow=True)
         assert texts(records, 2) == ["a", "b"]
         records.leave_loop()
-        assert texts(source.read(cursor=str(cursor), start="end")) == ["b", "c"]
-        assert texts(source.read(cursor=str(cursor))) == []
+        assert texts(source.read(cursor=str(cursor), commit="next", start="end")) == ["b", "c"]
+        assert texts(source.read(cursor=str(cursor), commit="next")) == []
 
 
 @scenario
 def a_read_skips_trimmed_records_only_if_asked_to(case: Case) -> None:
     client = case.client()
     topic = case.topic(client)
-    assert texts(topic.read(cursor="c")) == []
+    assert texts(topic.read(cursor="c", commit="next")) == []
     client.topic(case.name, 1).append(["a", "b"])
     client.topic(case.name, 2).append(["c", "d"])
     position = next(topic.read()).position
@@ -203,7 +203,7 @@ def a_read_skips_trimmed_records_only_if_asked_to(case: Case) -> None:
     starts: list[tuple[Any, dict[str, object]]] = [
         (topic, {"after": position}),
         (client.topic(case.name, 2), {"start": 0}),
-        (topic, {"cursor": "c"}),
+        (topic, {"cursor": "c", "commit": "next"}),
     ]
     for (source, start), count in zip(starts, (2, 1, 2), strict=True):
         with raises("trimmed"):
@@ -214,7 +214,7 @@ def a_read_skips_trimmed_records_only_if_asked_to(case: Case) -> None:
         assert gaps.codes == ["trimmed"] * count
 
     assert texts(topic.read(after=position, follow=True, skip_trimmed=True), 1) == ["d"]
-    assert texts(topic.read(cursor="c")) == [], "the cursor has passed the trimmed records too"
+    assert texts(topic.read(cursor="c", commit="next")) == [], "the cursor has passed the trimmed records too"
 
 
 @scenario
@@ -222,14 +222,14 @@ def a_cursor_reaches_a_partition_that_is_added_during_the_read(case: Case) -> No
     client = case.client()
     topic = case.topic(client)
     topic.append("a")
-    records = topic.read(cursor="c", follow=True)
+    records = topic.read(cursor="c", commit="next", follow=True)
     assert next(records).text == "a"
 
     case.cluster.run("stream", "set", case.name, "--partitions=4")
     client.topic(case.name, 3).append(["b", "c"])
     assert texts(records, 2) == ["b", "c"]
     records.leave_loop()
-    assert texts(topic.read(cursor="c")) == ["c"]
+    assert texts(topic.read(cursor="c", commit="next")) == ["c"]
 
 
 @scenario
@@ -238,7 +238,7 @@ def a_cursor_is_stored_after_an_outage_without_further_records(case: Case) -> No
     direct.append(["a", "b"])
     proxy = case.proxied()[0]
     timeout = 3 * SECOND
-    records = case.client(proxy.url, timeout=timeout).stream(case.name).read(cursor="c", follow=True)
+    records = case.client(proxy.url, timeout=timeout).stream(case.name).read(cursor="c", commit="next", follow=True)
     next(records)
 
     proxy.is_down = True
@@ -249,7 +249,7 @@ def a_cursor_is_stored_after_an_outage_without_further_records(case: Case) -> No
 
     wait_for("another commit", lambda: any(request.startswith(b"PUT") for request in proxy.requests))
     records.leave_loop()
-    assert texts(direct.read(cursor="c")) == ["b"]
+    assert texts(direct.read(cursor="c", commit="next")) == ["b"]
 
 
 @scenario

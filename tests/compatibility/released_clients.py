@@ -56,6 +56,15 @@ def remove_calls(tests: Path) -> None:
         file.write_text((calls if file.suffix == ".py" else methods).sub("", text))
 
 
+def apply_upgrade_steps(tests: Path) -> None:
+    """Changes the tests as the changelog tells programs to: a read with a cursor says how it commits."""
+    for file in tests.glob("*.py"):
+        text = re.sub(r'cursor=("[\w-]+"|str\(cursor\))', r'\g<0>, commit="next"', file.read_text())
+        file.write_text(text.replace('{"cursor": "c"}', '{"cursor": "c", "commit": "next"}'))
+    for file in tests.glob("*.mjs"):
+        file.write_text(file.read_text().replace('cursor: "c"', 'cursor: "c", commit: "next"'))
+
+
 def load_runner(tests: Path) -> Any:
     """Imports the release's run.py under another name, because this directory has a run.py too."""
     spec = importlib.util.spec_from_file_location("released_run", tests / "run.py")
@@ -90,6 +99,7 @@ def main() -> int:
         tree = check_out(release, Path(home))
         use_todays_clients(tree)
         remove_calls(tree / "tests/clients")
+        apply_upgrade_steps(tree / "tests/clients")
 
         runner = load_runner(tree / "tests/clients")
         select_checks(runner)

@@ -61,7 +61,9 @@ def fill_stream_cursors(world: World) -> None:
         lambda: world.http(ADMIN, "POST /v1/work/late?stream=jobs"),
         lambda: world.http(ADMIN, "POST /v1/transactions", "\n".join(map(json.dumps, lines)).encode()),
         lambda: world.cli(ADMIN, "cursor", "set", "late", 0, "--stream=jobs"),
-        *through_clients(world, "read with a cursor", lambda client: list(client.stream("jobs").read(cursor="late"))),
+        *through_clients(
+            world, "read with a cursor", lambda client: list(client.stream("jobs").read(cursor="late", commit="next"))
+        ),
         *through_clients(world, "work", lambda client: list(client.stream("jobs").work("late", wait=timedelta(0)))),
     ]
     check_refused(world, limits.STREAM_CURSORS, ways)

@@ -1,9 +1,11 @@
 import type { Abortable } from "./aborts.js";
-import { CursorReader } from "./cursors.js";
+import { StoringReader } from "./consumers.js";
+import { Cursor } from "./cursors.js";
 import { GravenError, malformed } from "./errors.js";
 import { type Fetch, type ResponseHeaders, sendWithFetch } from "./exchanges.js";
 import { feed, mayHideCut } from "./feeds.js";
 import { Held, type LockOptions } from "./locks.js";
+import { type CommitOptions, ManualReader } from "./manual.js";
 import { sendWithNode } from "./node.js";
 import { appendKey, type Data, decode, encodeRecords, type RecordFields, type RecordLine } from "./records.js";
 import { type Records, StoredRecord, toText } from "./records.js";
@@ -51,6 +53,11 @@ interface KeyOptions extends Abortable {
 }
 
 type Block<T> = (held: Held) => T | Promise<T>;
+type Handler<Input> = (input: Input) => unknown;
+
+const NO_COMMIT =
+  'a read with `cursor` must say when a record is done: use `consume(cursor, handler)`, or add `commit: "manual"` ' +
+  'and call `commit(record)`, or add `commit: "next"` if the loop finishes each record before it pulls the next';
 
 /** A client of one cluster. It fails over between nodes, and stores a retried write once. */
 export class Client {
@@ -199,8 +206,14 @@ export interface ReadOptions {
   start?: Start;
   /** Start after the record with this `position`. */
   after?: string | null;
-  /** Resume at this cursor, and advance it past a record once the next one is asked for. */
+  /** Resume at this cursor. `start` then applies to a new one. Most programs want `consume`. */
   cursor?: string;
+  /**
+   * When the cursor moves; required with `cursor`. With "manual", only the iterator's `commit`
+   * moves it. With "next", a record is done once the next one is pulled, so anything that pulls
+   * ahead, such as `Readable.from`, loses records in a crash.
+   */
+  commit?: "next" | "manual";
   /** Wait for new records; in one stream or partition, until that is closed. */
   follow?: boolean;
   /** Throw `conflict` for a removed tombstone even if the read starts at a time or at -N. */
@@ -211,6 +224,28 @@ export interface ReadOptions {
    */
   skipTrimmed?: boolean | ((skipped: GravenError) => void);
   /** Ends the iteration with the signal's reason. */
+  signal?: AbortSignal;
+}
+
+/** The records of `read`. */
+export interface Reading extends AsyncGenerator<StoredRecord, void> {
+  /**
+   * Moves the cursor past `record` and all that were delivered before it. The read must have
+   * `commit: "manual"`. If a transaction is refused, the read and the commits of later records fail
+   * unless `record` is first committed again, with another transaction or without one. An unknown
+   * outcome ends the read.
+   */
+  commit(record: StoredRecord, options?: CommitOptions): Promise<Committed | undefined>;
+}
+
+export interface ConsumeOptions extends Pick<ReadOptions, "skipTrimmed"> {
+  /** The start of a new cursor. */
+  start?: Start;
+  /** The handler gets lists of up to this many records. */
+  batch?: number;
+  /** With `false`, the call returns after the existing records, and not when the stream closes. */
+  follow?: boolean;
+  /** Ends the call with the signal's reason, once a running handler has ended. */
   signal?: AbortSignal;
 }
 
@@ -252,16 +287,66 @@ export class Stream {
   }
 
   /** Iterates over records, without a gap or a duplicate. Throws `trimmed` instead of skipping. */
-  async *read(options: ReadOptions = {}): AsyncGenerator<StoredRecord, void> {
-    checkOptions(options, ["start", "after", "cursor", "follow", "strict", "skipTrimmed", "signal"]);
-    const { start, after, cursor, follow } = options;
-    const query: Query = { ...this.target, from: position(start), after, live: follow ? "sse" : undefined };
-    if (options.skipTrimmed) query.skip_trimmed = "true";
-    if (cursor !== undefined) {
-      if (after) throw new GravenError("usage", "`cursor` and `after` exclude each other");
-      return yield* new CursorReader(this.#nodes, this.target, cursor).read(query, options);
+  read(options: ReadOptions = {}): Reading {
+    let manual: ManualReader | undefined;
+    const records = this.#read(options, (reader) => (manual = reader));
+    const commit = async (record: StoredRecord, commitOptions: CommitOptions = {}) => {
+      if (!manual) throw new GravenError("usage", '`commit` needs a record of a read with `commit: "manual"`');
+      return manual.commit(record, commitOptions);
+    };
+    return Object.assign(records, { commit });
+  }
+
+  async *#read(options: ReadOptions, onManual: (reader: ManualReader) => void): AsyncGenerator<StoredRecord, void> {
+    checkOptions(options, ["start", "after", "cursor", "commit", "follow", "strict", "skipTrimmed", "signal"]);
+    const { after, cursor, commit } = options;
+    const query = this.#queryOf(options);
+    if (cursor === undefined) {
+      if (commit !== undefined) throw new GravenError("usage", "`commit` needs a `cursor`");
+      for await (const line of feed<RecordLine>(this.#nodes, "/v1/log", query, options)) yield new StoredRecord(line);
+      return;
     }
-    for await (const line of feed<RecordLine>(this.#nodes, "/v1/log", query, options)) yield new StoredRecord(line);
+
+    if (after) throw new GravenError("usage", "`cursor` and `after` exclude each other");
+    if (commit === "next") return yield* new StoringReader(this.#cursor(cursor)).read(query, options);
+    if (commit !== "manual") throw new GravenError("usage", NO_COMMIT);
+
+    const reader = new ManualReader(this.#cursor(cursor));
+    onManual(reader);
+    yield* reader.read(query, options);
+  }
+
+  /**
+   * Calls and awaits `handler` for each record after `cursor`, at least once. The cursor moves past
+   * a record after its handler has ended, at most four times a second and at the end. An exception
+   * of the handler ends the call, and that record comes again. Outages are waited out, once the
+   * call has reached the cluster within the client's timeout.
+   */
+  consume(cursor: string, handler: Handler<StoredRecord>, options?: ConsumeOptions & { batch?: never }): Promise<void>;
+  /** The same for lists of up to `batch` records. */
+  consume(cursor: string, handler: Handler<StoredRecord[]>, options: ConsumeOptions & { batch: number }): Promise<void>;
+  async consume(cursor: string, handler: Handler<never>, options: ConsumeOptions = {}): Promise<void> {
+    if (typeof handler !== "function") throw new TypeError("the handler of `consume` must be a function");
+    checkOptions(options, ["batch", "start", "skipTrimmed", "follow", "signal"]);
+    const { batch, follow = true } = options;
+    if (batch !== undefined && !(Number.isInteger(batch) && batch > 0)) {
+      throw new GravenError("usage", `batch is ${batch}, it must be a positive integer`);
+    }
+
+    const query = this.#queryOf({ ...options, follow });
+    await new StoringReader(this.#cursor(cursor)).consume(query, options, handler, batch);
+  }
+
+  #queryOf({ start, after, follow, skipTrimmed }: ReadOptions): Query {
+    const query: Query = { ...this.target, from: position(start), after, live: follow ? "sse" : undefined };
+    if (skipTrimmed) query.skip_trimmed = "true";
+    return query;
+  }
+
+  #cursor(name: string): Cursor {
+    // Otherwise `null` or `undefined` would become a name.
+    if (typeof name !== "string") throw new TypeError("the name of the cursor must be a string");
+    return new Cursor(this.#writer, this.target, name);
   }
 
   /** Iterates over tasks. All workers with the same `cursor` share the records. */

@@ -3,6 +3,7 @@
 import { yieldToEventLoop } from "./aborts.js";
 import { GravenError, hasCode, malformed, parseError } from "./errors.js";
 import type { ResponseHeaders } from "./exchanges.js";
+import { outlastOutages } from "./outages.js";
 import { Attempts, type Nodes, position, type Query } from "./requests.js";
 import { TombstoneCheck } from "./tombstones.js";
 import { isSet, KnownTrims, type Member } from "./trims.js";
@@ -25,6 +26,8 @@ export interface FeedOptions {
   signal?: AbortSignal;
   strict?: boolean;
   skipTrimmed?: boolean | ((skipped: GravenError) => void);
+  /** Whether an outage that lasts longer than the timeout is waited out. */
+  outlastsOutages?: boolean;
   /** Called for trimmed records that the query skips, after all earlier items were consumed. */
   onSkipped?: (trimmed: Trimmed) => void;
 }
@@ -44,8 +47,10 @@ interface Item extends Member {
   trimmed?: Trimmed & { gap?: boolean };
 }
 
+type Feed<T> = AsyncGenerator<T, void>;
+
 /** Yields the JSON of each item. Changes `query` to the position at which the read resumes. */
-export async function* feed<T>(nodes: Nodes, path: string, query: Query, options: FeedOptions): AsyncGenerator<T> {
+export async function* feed<T>(nodes: Nodes, path: string, query: Query, options: FeedOptions): Feed<T> {
   const { signal, strict, skipTrimmed } = options;
   const report = reporter(options);
   const tombstones = new TombstoneCheck(query, strict);
@@ -67,8 +72,11 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
     isReporting = false;
   };
 
+  const connect = () => attempts.next();
+  const restart = () => attempts.restart();
+
   for (;;) {
-    const connection = await attempts.next();
+    const connection = await (options.outlastsOutages ? outlastOutages(connect, signal, restart) : connect());
     let opened = Infinity;
     let hasItems = false;
     let failure: unknown = new GravenError("unavailable", "the node has ended the response");

@@ -164,6 +164,7 @@ export class Attempts {
     this.#waitEnd = this.#began + waitMs;
     this.#deadline = this.#waitEnd + Math.min(this.nodes.timeoutMs, timeoutMs);
     this.#failures = 0;
+    this.#last = undefined;
     this.#setupErrors.clear();
   }
 

@@ -279,7 +279,7 @@ class ClientReader(Reader):
         )
 
         position = {"start" if name == "from" else name: value for name, value in read.position().items()}
-        options = {"cursor": self.cursor} if read.start is Start.CURSOR else position
+        options = {"cursor": self.cursor, "commit": "next"} if read.start is Start.CURSOR else position
         self.records = self.source(client).read(follow=read.follows, skip_trimmed=read.skips_trimmed, **options)
         try:
             for line in self.records.lines():

@@ -3,8 +3,8 @@
 `Client` blocks, `AsyncClient` is for asyncio. Both fail over between nodes, and store a retried write once.
 """
 
-from ._asyncio import AsyncClient, AsyncHeld, AsyncStream, AsyncTask
-from ._blocking import Client, Held, Stream, Task
+from ._asyncio import AsyncClient, AsyncHeld, AsyncReading, AsyncStream, AsyncTask
+from ._blocking import Client, Held, Reading, Stream, Task
 from ._records import NewRecord, Record
 from ._results import Ack, Committed, Entry, Error, Listing, Offsets
 from ._transactions import Transaction
@@ -13,6 +13,7 @@ __all__ = [
     "Ack",
     "AsyncClient",
     "AsyncHeld",
+    "AsyncReading",
     "AsyncStream",
     "AsyncTask",
     "Client",
@@ -23,6 +24,7 @@ __all__ = [
     "Listing",
     "NewRecord",
     "Offsets",
+    "Reading",
     "Record",
     "Stream",
     "Task",

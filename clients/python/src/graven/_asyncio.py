@@ -5,11 +5,12 @@ import functools
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from . import _calls
+from . import _calls, _manual
 from ._calls import Caller
 from ._client import AsyncCore
 from ._locks import Claim, HeldState
 from ._readers import Source
+from ._records import Record
 from ._requests import Authority, Duration, Nodes, T
 from ._results import Committed, Json
 from ._transactions import Transaction
@@ -27,8 +28,8 @@ class _Items(AsyncGenerator[T, None]):
         self._wrap = wrap
         self._original = original
 
-    def __aiter__(self) -> "_Items[T]":
-        return self if self._original else _Items(self._source, self._wrap, self)
+    def __aiter__(self) -> Self:
+        return self if self._original else type(self)(self._source, self._wrap, self)
 
     async def __anext__(self) -> T:
         item = await self._source.next()
@@ -48,6 +49,26 @@ class _Items(AsyncGenerator[T, None]):
             self._source.leave_loop()
         else:
             self._source.on_dropped()
+
+
+class AsyncReading(_Items[Record]):
+    """The records of `read`."""
+
+    async def commit(self, record: Record, transaction: Transaction | None = None) -> Committed | None:
+        """Moves the cursor past `record` and all that were delivered before it. The read must have commit="manual".
+
+        With `transaction`, both happen or neither. If that is refused, the read and the commits of later records fail
+        until `record` is committed again, with another transaction or without one. An unknown outcome ends the read.
+        """
+        return await _manual.commit(self._source, record, transaction)
+
+
+def _reads(call: Callable[Concatenate[Caller, P], Source[Record]]) -> Callable[Concatenate[Caller, P], AsyncReading]:
+    @functools.wraps(call)
+    def method(self: Caller, /, *args: P.args, **options: P.kwargs) -> AsyncReading:
+        return AsyncReading(call(self, *args, **options), lambda record: record)
+
+    return method
 
 
 def _iterates(
@@ -155,7 +176,8 @@ class AsyncStream(Caller):
 
     create = _calls.create
     append = _calls.append
-    read = _iterates(_calls.read, lambda record: record)
+    read = _reads(_calls.read)
+    consume = _calls.consume
     work = _iterates(_calls.work, AsyncTask)
 
 

@@ -3,14 +3,15 @@
 import contextlib
 import functools
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
-from . import _calls
-from ._calls import Caller
+from . import _calls, _manual
+from ._calls import Caller, SkipTrimmed
 from ._client import BlockingCore
 from ._locks import Claim, HeldState
 from ._readers import Source
-from ._requests import Authority, Duration, Nodes, T
+from ._records import Record
+from ._requests import Authority, Duration, Nodes, Start, T
 from ._results import Committed, Json
 from ._runtime import run_blocking
 from ._transactions import Transaction
@@ -28,8 +29,8 @@ class _Items(Generator[T, None, None]):
         self._wrap = wrap
         self._original = original
 
-    def __iter__(self) -> "_Items[T]":
-        return self if self._original else _Items(self._source, self._wrap, self)
+    def __iter__(self) -> Self:
+        return self if self._original else type(self)(self._source, self._wrap, self)
 
     def __next__(self) -> T:
         item = run_blocking(self._source.next())
@@ -49,6 +50,26 @@ class _Items(Generator[T, None, None]):
             self._source.leave_loop()
         else:
             self._source.on_dropped()
+
+
+class Reading(_Items[Record]):
+    """The records of `read`."""
+
+    def commit(self, record: Record, transaction: Transaction | None = None) -> Committed | None:
+        """Moves the cursor past `record` and all that were delivered before it. The read must have commit="manual".
+
+        With `transaction`, both happen or neither. If that is refused, the read and the commits of later records fail
+        until `record` is committed again, with another transaction or without one. An unknown outcome ends the read.
+        """
+        return run_blocking(_manual.commit(self._source, record, transaction))
+
+
+def _reads(call: Callable[Concatenate[Caller, P], Source[Record]]) -> Callable[Concatenate[Caller, P], Reading]:
+    @functools.wraps(call)
+    def method(self: Caller, /, *args: P.args, **options: P.kwargs) -> Reading:
+        return Reading(call(self, *args, **options), lambda record: record)
+
+    return method
 
 
 def _sends(call: Callable[Concatenate[Caller, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Caller, P], T]:
@@ -164,8 +185,48 @@ class Stream(Caller):
 
     create = _sends(_calls.create)
     append = _sends(_calls.append)
-    read = _iterates(_calls.read, lambda record: record)
+    read = _reads(_calls.read)
     work = _iterates(_calls.work, Task)
+
+    @overload
+    def consume(
+        self,
+        cursor: str,
+        handler: Callable[[Record], object],
+        *,
+        batch: None = None,
+        start: Start | None = None,
+        skip_trimmed: SkipTrimmed = False,
+        follow: bool = True,
+    ) -> None: ...
+
+    @overload
+    def consume(
+        self,
+        cursor: str,
+        handler: Callable[[list[Record]], object],
+        *,
+        batch: int,
+        start: Start | None = None,
+        skip_trimmed: SkipTrimmed = False,
+        follow: bool = True,
+    ) -> None: ...
+
+    def consume(
+        self,
+        cursor: str,
+        handler: Callable[[Any], object],
+        *,
+        batch: int | None = None,
+        start: Start | None = None,
+        skip_trimmed: SkipTrimmed = False,
+        follow: bool = True,
+    ) -> None:
+        run_blocking(
+            _calls.consume(self, cursor, handler, batch=batch, start=start, skip_trimmed=skip_trimmed, follow=follow)
+        )
+
+    consume.__doc__ = _calls.consume.__doc__
 
 
 class Held(HeldState):

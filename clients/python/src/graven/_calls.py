@@ -2,10 +2,13 @@
 
 from collections.abc import Callable
 from datetime import datetime
+from typing import Any, Literal, overload
 
 from ._client import ClientCore
-from ._cursors import CursorReader
+from ._consumers import Consumer, PullingReader
+from ._cursors import Cursor
 from ._feeds import Feed
+from ._manual import ManualReader
 from ._readers import Reader, warn
 from ._records import APPEND_KEY, Data, Headers, Record, Records, encode_records
 from ._requests import Duration, Request, Start, delay_text, duration_text, parse_lines, position, segment
@@ -13,6 +16,9 @@ from ._responses import Response
 from ._results import Ack, Committed, Entry, Error, Json, Listing
 from ._transactions import HasFence, Transaction
 from ._work import Worker
+
+# Whether a read goes on after a gap, or the function that it tells of each one.
+SkipTrimmed = bool | Callable[[Error], object]
 
 
 class Caller:
@@ -80,8 +86,9 @@ def read(
     follow: bool = False,
     after: str | None = None,
     cursor: str | None = None,
+    commit: Literal["next", "manual"] | None = None,
     strict: bool = False,
-    skip_trimmed: bool | Callable[[Error], object] = False,
+    skip_trimmed: SkipTrimmed = False,
 ) -> Reader[Record]:
     """Iterates over the records from `start` on, or over those after the record whose `position` is `after`.
 
@@ -89,8 +96,10 @@ def read(
     without a gap or a duplicate, and raises `trimmed` if it would skip records. In a topic or a prefix, a number is a
     `log_offset`.
 
-    With `cursor` it resumes at that cursor, and advances it past a record once the next one is asked for. `start` then
-    applies to a new cursor.
+    With `cursor` it resumes at that cursor, and `start` applies to a new one. `commit` must then say when the cursor
+    moves. With "manual", only the iterator's `commit` moves it. With "next", a record is done once the next one is
+    pulled, so anything that pulls ahead, such as `list` or a thread pool's `map`, loses records in a crash. Most
+    programs want `consume` instead.
 
     It raises `conflict` if compaction removes an unread tombstone during the read, or has removed one after the offset,
     position or cursor at which the read resumes. With `strict`, the same holds for a start at a time or at -N.
@@ -98,17 +107,81 @@ def read(
     With `skip_trimmed`, the read goes on after trimmed records and removed tombstones, and warns of each such gap. If
     `skip_trimmed` is a function, it is called with the error instead, before the next record is delivered.
     """
-    query = {**self._target, "from": position(start), "after": after, "live": "sse" if follow else None}
-    if skip_trimmed:
-        query["skip_trimmed"] = "true"
-    feed = Feed(self._core.nodes, "/v1/log", query, Record, strict=strict)
-    report = skip_trimmed if callable(skip_trimmed) else warn
+    feed = _feed(self, start, after, skip_trimmed, follow=follow, strict=strict)
     if cursor is None:
-        feed.trims.request_earlier_in(query)
-        return Reader(self._core, feed, report)
+        if commit is not None:
+            raise Error("usage", "`commit` needs a `cursor`")
+        feed.trims.request_earlier_in(feed.query)
+        return Reader(self._core, feed, _reporter(skip_trimmed))
+
     if after is not None:
         raise Error("usage", "`cursor` and `after` exclude each other")
-    return CursorReader(self._core, feed, report, self._target, cursor)
+    if commit not in ("next", "manual"):
+        raise Error(
+            "usage",
+            "a read with `cursor` must say when a record is done: use `consume(cursor, handler)`, "
+            'or add commit="manual" and call `commit(record)`, '
+            'or add commit="next" if the loop finishes each record before it pulls the next',
+        )
+    reader = PullingReader if commit == "next" else ManualReader
+    return reader(self._core, feed, _reporter(skip_trimmed), Cursor(self._target, cursor))
+
+
+@overload
+async def consume(
+    self: Caller,
+    /,
+    cursor: str,
+    handler: Callable[[Record], object],
+    *,
+    batch: None = None,
+    start: Start | None = None,
+    skip_trimmed: SkipTrimmed = False,
+    follow: bool = True,
+) -> None: ...
+
+
+@overload
+async def consume(
+    self: Caller,
+    /,
+    cursor: str,
+    handler: Callable[[list[Record]], object],
+    *,
+    batch: int,
+    start: Start | None = None,
+    skip_trimmed: SkipTrimmed = False,
+    follow: bool = True,
+) -> None: ...
+
+
+async def consume(
+    self: Caller,
+    /,
+    cursor: str,
+    handler: Callable[[Any], object],
+    *,
+    batch: int | None = None,
+    start: Start | None = None,
+    skip_trimmed: SkipTrimmed = False,
+    follow: bool = True,
+) -> None:
+    """Calls `handler` for each record after `cursor`, at least once. `AsyncClient` awaits the handler's result.
+
+    The cursor moves past a record after its handler has returned, at most four times a second and at the end. An
+    exception of the handler, an interrupt or a cancellation ends the call, and the unfinished record comes again.
+    Outages are waited out, once the call has reached the cluster within the client's timeout.
+
+    With `batch`, the handler gets lists of up to that many records. `start` applies to a new cursor, and `skip_trimmed`
+    is as for `read`. The call returns when the stream is closed; without `follow`, after the existing records.
+    """
+    if not callable(handler):
+        raise TypeError("the handler of `consume` must be a function")
+    if batch is not None and (type(batch) is not int or batch < 1):
+        raise Error("usage", f"batch is {batch!r}, it must be a positive integer")
+
+    feed = _feed(self, start, None, skip_trimmed, follow=follow, strict=False)
+    await Consumer(self._core, feed, _reporter(skip_trimmed), Cursor(self._target, cursor)).run(handler, batch)
 
 
 def work(
@@ -171,6 +244,19 @@ def watch(self: Caller, /, prefix: str, after: int) -> Reader[Entry]:
     return Reader(
         self._core, Feed(self._core.nodes, f"/v1/keys/{prefix and segment(prefix)}", {"watch": after}, Entry._parse)
     )
+
+
+def _feed(
+    stream: Caller, start: Start | None, after: str | None, skip_trimmed: SkipTrimmed, *, follow: bool, strict: bool
+) -> Feed[Record]:
+    query = {**stream._target, "from": position(start), "after": after, "live": "sse" if follow else None}
+    if skip_trimmed:
+        query["skip_trimmed"] = "true"
+    return Feed(stream._core.nodes, "/v1/log", query, Record, strict=strict)
+
+
+def _reporter(skip_trimmed: SkipTrimmed) -> Callable[[Error], object]:
+    return skip_trimmed if callable(skip_trimmed) else warn
 
 
 def _revision(response: Response) -> int:

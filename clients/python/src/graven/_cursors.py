@@ -1,23 +1,28 @@
-"""A reader that resumes at a cursor, and advances it. Each record is delivered at least once."""
+"""A cursor in the cluster, and the base of the readers that resume at one.
 
-import functools
+Each move names the offset at which it expects the cursor, so a second reader causes `conflict`.
+"""
+
+import asyncio
 import threading
 import time
+from abc import abstractmethod
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ._admission import IN_FLIGHT_MAX
 from ._client import ClientCore
 from ._feeds import Feed
-from ._readers import BUSY_MAX_S, Reader
+from ._readers import Reader
 from ._records import Record
-from ._requests import PAUSE_S, Request, segment
+from ._requests import PAUSE_S, Request, T, segment
 from ._responses import Response
-from ._results import Error, Json
-from ._transport import Cleanup, Transport
+from ._results import Committed, Error, Json
+from ._runtime import Action, Promise
+from ._transactions import Transaction, partition_name
+from ._transport import Transport
+from ._writer import Writer
 
-# Progress is stored after this delay, so that many records share one request.
-COMMIT_S = 1.0
 # The partitions that are stored at once. This leaves room for the client's other calls.
 STORING_MAX = IN_FLIGHT_MAX // 2
 
@@ -28,135 +33,68 @@ class Progress(NamedTuple):
     offset: int
     record_id: str | None = None
 
+    @staticmethod
+    def after(passed: "Record | Progress") -> "Progress":
+        return Progress(passed.offset + 1, passed.id) if isinstance(passed, Record) else passed
 
-class CursorReader(Reader[Record]):
-    def __init__(
-        self, core: ClientCore, feed: Feed[Record], report: Callable[[Error], object], target: Json, cursor: str
-    ) -> None:
-        super().__init__(core, feed, report)
+
+ProgressByPartition = dict[int, Progress]
+
+
+class Cursor:
+    def __init__(self, target: Json, name: str) -> None:
+        self.path = f"/v1/cursors/{segment(name)}"
+        # The time of the latest confirmed move.
+        self.moved_at = 0.0
+        self._name = name
         self._target = target
-        self._path = f"/v1/cursors/{segment(cursor)}"
-        self._is_open = False
-        self._delivered: Record | None = None
-        self._delivered_at = 0.0
-        # Progress by partition: handled by the caller, sent without an answer so far, and confirmed. A partition that
-        # has no cursor yet is not in `_stored`.
-        self._handled: dict[int, Progress] = {}
-        self._sent: dict[int, Progress] = {}
+        self._stream_id: str | None = None
+        # By partition: the moves without an answer so far, and the confirmed offsets. A partition that has no cursor
+        # yet is not in `_stored`.
+        self._sent: ProgressByPartition = {}
         self._stored: dict[int, int] = {}
-        self._stored_at = 0.0
-        self._committing = threading.Lock()
-        self._cleanup: Cleanup | None = None
-        # The transport with a commit that is scheduled and has not begun.
-        self._scheduled_on: Transport | None = None
+        self._mutex = threading.Lock()
+        self._last_turn: Promise[Any] | None = None
 
-    async def next(self) -> Record | None:
-        if self._is_closed:
-            return None
+    async def open(self, transport: Transport, start: Json) -> list[int]:
+        """Creates the cursor where it is missing, and returns its offsets."""
 
-        self._check_process()
-        if self._delivered:
-            self._on_handled(self._delivered)
-            self._delivered = None
-            # If each record blocks the event loop for long, a commit in the background would take many seconds.
-            is_slow = time.monotonic() - self._delivered_at > BUSY_MAX_S
-            if is_slow and self._cleanup and self._cleanup.is_overdue:
-                await self._cleanup.finish()
+        def parse(response: Response) -> list[int | None]:
+            # With the id, a later stream of this name refuses the moves.
+            self._stream_id = response.headers.get("graven-stream-id")
+            return list(response.json()["offsets"])
 
-        self._delivered = await super().next()
-        self._delivered_at = time.monotonic()
-        if not self._delivered:
-            await self._commit_shielded(self._core.transport())
-        return self._delivered
-
-    def leave_loop(self) -> None:
-        if self._cleanup:
-            self._finalize(self._cleanup.finish)
-
-    async def close(self) -> None:
-        await super().close()
-        if self._cleanup and not self._is_inherited():
-            await self._cleanup.finish()
-
-    async def _fetch(self, transport: Transport) -> None:
-        if not self._is_open:
-            await self._open(transport)
-        await super()._fetch(transport)
-
-    async def _open(self, transport: Transport) -> None:
-        # An earlier loop of this client may not have stored its progress yet.
-        await transport.finish(cleanup for cleanup in list(transport.cleanups) if cleanup.subject == self._path)
-
-        query = {**self._target, "from": self._feed.query["from"]}
-        try:
-            found = await self._create_at(transport, query)
-        except Error as error:
-            if error.code != "trimmed" or not self._feed.skips_trimmed:
-                raise
-            found = await self._create_at(transport, {**query, "skip_trimmed": "true"})
-            self._report(error)
-
-        offsets = [offset or 0 for offset in found]
-        if "topic" in query and query["partition"] is None:
-            self._feed.query.update({"from": None, "offsets": ",".join(map(str, offsets))})
-            self._feed.tombstones.leave_start_to_node()
-        else:
-            self._feed.query["from"] = offsets[0]
-        numbered = enumerate(found, query["partition"] or 0)
+        found = await transport.send(Request("POST", self.path, {**self._target, **start}, parse, is_read=True))
+        numbered = enumerate(found, self._target.get("partition") or 0)
         self._stored = {partition: offset for partition, offset in numbered if offset is not None}
-        self._is_open = True
+        return [offset or 0 for offset in found]
 
-    async def _create_at(self, transport: Transport, query: Json) -> list[int | None]:
-        return await transport.send(Request("POST", self._path, query, self._on_opened, is_read=True))
+    def has_passed(self, record: Record) -> bool:
+        return self._stored.get(record.partition or 0, 0) > record.offset
 
-    def _on_opened(self, response: Response) -> list[int | None]:
-        # With the id, a later stream of this name refuses the progress.
-        self._target = {**self._target, "stream_id": response.headers.get("graven-stream-id")}
-        return list(response.json()["offsets"])
+    async def in_turn(self, transport: Transport, action: Action[T]) -> T:
+        """Runs `action` after those of earlier calls. It runs in a job, so a cancelled caller does not interrupt it."""
 
-    def _on_handled(self, record: Record) -> None:
-        self._handled[record.partition or 0] = Progress(record.offset + 1, record.id)
-        self._schedule_commit(self._core.transport())
+        async def run() -> T:
+            # The earlier action may belong to another event loop, so this one polls.
+            while earlier and not earlier.is_done:
+                await transport.runtime.sleep(PAUSE_S)
+            try:
+                return await action()
+            except asyncio.CancelledError:
+                raise Error("unavailable", "the client has stopped during the commit", "unknown") from None
 
-    def _on_skipped(self, skipped: Error) -> None:
-        super()._on_skipped(skipped)
-        if skipped.code == "trimmed":
-            partition: int = skipped.details.get("partition") or self._target["partition"] or 0
-            self._handled[partition] = Progress(skipped.details["to"])
-            self._schedule_commit(self._core.transport())
+        with self._mutex:
+            earlier = self._last_turn
+            job = transport.runtime.spawn(run)
+            self._last_turn = job.promise
 
-    def _schedule_commit(self, transport: Transport) -> None:
-        if self._scheduled_on is not transport:
-            commit = functools.partial(self._commit, transport)
-            self._cleanup = Cleanup(transport, commit, self._path, lambda: self._stored_at)
-            self._scheduled_on = transport
-            self._cleanup.start_after(COMMIT_S)
-
-    async def _commit_shielded(self, transport: Transport) -> None:
-        """Commits in a job. A cancelled caller must not unlock `_committing` while requests are in flight."""
-        job = transport.runtime.spawn(functools.partial(self._commit, transport))
         await job.promise.wait()
-        job.promise.result()
+        return job.promise.result()
 
-    async def _commit(self, transport: Transport) -> None:
-        while not self._committing.acquire(blocking=False):
-            await transport.runtime.sleep(PAUSE_S)
-
-        try:
-            self._scheduled_on = None
-            await self._store_all(transport)
-        except Error as error:
-            if not error.is_temporary:
-                self._error = error
-            elif not self._is_closed:
-                self._schedule_commit(transport)
-            raise
-        finally:
-            self._committing.release()
-
-    async def _store_all(self, transport: Transport) -> None:
-        handled = self._handled.copy()
-        pending = [number for number, progress in handled.items() if progress.offset > self._stored.get(number, 0)]
+    async def store(self, transport: Transport, targets: ProgressByPartition) -> None:
+        """Moves the cursor forward to `targets`, with a request for each partition."""
+        pending = self._behind(targets)
 
         async def store_pending() -> None:
             while True:
@@ -166,7 +104,7 @@ class CursorReader(Reader[Record]):
                     return
 
                 try:
-                    await self._store(transport, partition, handled[partition])
+                    await self._store_partition(transport, partition, targets[partition])
                 except Error:
                     # During exit the jobs may run in turn, and each would wait for its own timeout.
                     pending.clear()
@@ -178,7 +116,34 @@ class CursorReader(Reader[Record]):
         for job in jobs:
             job.promise.result()
 
-    async def _store(self, transport: Transport, partition: int, progress: Progress) -> None:
+    async def store_with(
+        self, writer: Writer, targets: ProgressByPartition, last: Record, transaction: Transaction
+    ) -> Committed:
+        """Moves the cursor to `targets`, which end after the record `last`, atomically with `transaction`."""
+        await self.store(writer.transport, self._sent.copy())
+        if self.has_passed(last):
+            raise Error("conflict", f"the record {last.id} is already committed, so its transaction is refused")
+        await self._check_history(writer.transport, last)
+
+        name = self._target.get("stream") or self._target["topic"]
+        offsets = {partition: targets[partition].offset for partition in self._behind(targets)}
+        moves = Transaction()
+        for partition, offset in offsets.items():
+            moves.advance(partition_name(name, partition), self._name, offset, expect=self._stored.get(partition, 0))
+
+        committed = await writer.commit([*transaction._lines, *moves._lines])
+        self._stored.update(offsets)
+        return committed
+
+    def _behind(self, targets: ProgressByPartition) -> list[int]:
+        return [number for number, progress in targets.items() if progress.offset > self._stored.get(number, 0)]
+
+    async def _check_history(self, transport: Transport, last: Record) -> None:
+        """Raises if a drop or a restore has lost the record. A transaction names its streams without their ids."""
+        query = {**self._target, "after": last.position, "count": 0, "strict": False, "skip_trimmed": True}
+        await transport.send(Request("GET", "/v1/log", query, lambda _: None, is_read=True))
+
+    async def _store_partition(self, transport: Transport, partition: int, progress: Progress) -> None:
         if partition not in self._stored:
             await self._create(transport, partition)
         while self._stored[partition] < progress.offset:
@@ -186,17 +151,17 @@ class CursorReader(Reader[Record]):
 
     async def _create(self, transport: Transport, partition: int) -> None:
         """Creates the cursor in a partition that was added to the topic."""
-        query = {**self._target, "partition": partition, "from": 0}
-        found = await transport.send(Request("POST", self._path, query, lambda response: response.json()["offsets"]))
+        query = {**self._target, "stream_id": self._stream_id, "partition": partition, "from": 0}
+        found = await transport.send(Request("POST", self.path, query, lambda response: response.json()["offsets"]))
         self._stored[partition] = found[0]
 
     async def _advance(self, transport: Transport, partition: int, progress: Progress) -> None:
-        query = {**self._target, "expect": self._stored[partition]}
+        query = {**self._target, "stream_id": self._stream_id, "expect": self._stored[partition]}
         if "topic" in query:
             query["partition"] = partition
 
         async def put(body: object) -> None:
-            await transport.send(Request("PUT", self._path, query, lambda _: None, str(body).encode(), writes=True))
+            await transport.send(Request("PUT", self.path, query, lambda _: None, str(body).encode(), writes=True))
 
         try:
             # With the id, the cursor does not pass other records if a restore has lost the handled ones.
@@ -207,4 +172,48 @@ class CursorReader(Reader[Record]):
                 raise
             await put(progress.offset)
         self._stored[partition] = self._sent.pop(partition).offset
-        self._stored_at = time.monotonic()
+        self.moved_at = time.monotonic()
+
+
+class CursorReader(Reader[Record]):
+    """A reader that begins at a cursor. Its subclasses decide when the cursor moves."""
+
+    def __init__(self, core: ClientCore, feed: Feed[Record], report: Callable[[Error], object], cursor: Cursor) -> None:
+        super().__init__(core, feed, report)
+        self._cursor = cursor
+        self._is_open = False
+
+    @abstractmethod
+    def _on_passed(self, partition: int, passed: Record | Progress) -> None:
+        """Notes that the read has passed a record, or the trimmed records before an offset."""
+
+    def _on_skipped(self, skipped: Error) -> None:
+        super()._on_skipped(skipped)
+        if skipped.code == "trimmed":
+            partition = skipped.details.get("partition") or self._feed.query.get("partition") or 0
+            self._on_passed(partition, Progress(skipped.details["to"]))
+
+    async def _fetch(self, transport: Transport) -> None:
+        if not self._is_open:
+            await self._open(transport)
+        await super()._fetch(transport)
+
+    async def _open(self, transport: Transport) -> None:
+        # An earlier loop of this client may not have stored its progress yet.
+        await transport.finish(cleanup for cleanup in list(transport.cleanups) if cleanup.subject == self._cursor.path)
+
+        query = self._feed.query
+        try:
+            offsets = await self._cursor.open(transport, {"from": query["from"]})
+        except Error as error:
+            if error.code != "trimmed" or not self._feed.skips_trimmed:
+                raise
+            offsets = await self._cursor.open(transport, {"from": query["from"], "skip_trimmed": True})
+            self._report(error)
+
+        if "topic" in query and query["partition"] is None:
+            query.update({"from": None, "offsets": ",".join(map(str, offsets))})
+            self._feed.tombstones.leave_start_to_node()
+        else:
+            query["from"] = offsets[0]
+        self._is_open = True

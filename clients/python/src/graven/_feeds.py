@@ -38,7 +38,8 @@ class Feed(Generic[T]):
         self._opened: float | None = None
         self._has_items = False
         self._rest = bytearray()
-        self._event: dict[bytes, bytes] = {}
+        self._event_id: str | None = None
+        self._event_data: str | None = None
         self._refusal: Error | None = None
         self._source: str | None = None
         # The time limit of each wait for the body.
@@ -56,7 +57,8 @@ class Feed(Generic[T]):
         skipped = self.tombstones.on_response(response.headers)
 
         self._opened, self._has_items, self._refusal = time.monotonic(), False, None
-        self._rest, self._event = bytearray(), {}
+        self._rest = bytearray()
+        self._event_id = self._event_data = None
         self.is_complete = response.status == 204
         return skipped
 
@@ -65,23 +67,23 @@ class Feed(Generic[T]):
         self._rest += chunk
         if b"\n" not in chunk:
             return
-        *lines, self._rest = self._rest.split(b"\n")
-        for line in map(bytes, lines):
+        whole, _, self._rest = self._rest.rpartition(b"\n")
+
+        for line in whole.decode().split("\n"):
+            item = None
             if not self._has_events:
-                yield from self._on_line(line, None)
-            elif line.startswith(b": {"):
+                item = self._on_line(line, None)
+            elif not line:
+                item = self._on_event_end()
+            elif line[:4] == "id: ":
+                self._event_id = line[4:]
+            elif line[:6] == "data: ":
+                self._event_data = line[6:]
+            elif line[:3] == ": {":
                 self._refusal = parse_error(json.loads(line[2:]))
-            elif line:
-                name, _, value = line.partition(b": ")
-                self._event[name] = value
-            else:
-                event, self._event = self._event, {}
-                self._has_begun |= b"id" in event
-                if b"data" in event:
-                    yield from self._on_line(event[b"data"], event[b"id"].decode())
-                elif b"id" in event and self._may_resume_at(event[b"id"].decode()):
-                    self.query["lastEventId"] = event[b"id"].decode()
-                    self.trims.on_position()
+
+            if item is not None:
+                yield item
 
     def on_end(self) -> float:
         """Handles the regular end of a response. Returns the pause before the next one."""
@@ -119,21 +121,33 @@ class Feed(Generic[T]):
         offset, _, stream = position.partition("@")
         return bool(stream) and not is_set(self.query) and int(offset) > int(str(after).partition("-")[0])
 
-    def _on_line(self, text: bytes, event_id: str | None) -> Iterator[T | Error]:
-        line = json.loads(text.decode())
+    def _on_event_end(self) -> T | Error | None:
+        event_id, data = self._event_id, self._event_data
+        self._event_id = self._event_data = None
+        if event_id is not None:
+            self._has_begun = True
+        if data is not None:
+            return self._on_line(data, event_id)
+
+        if event_id is not None and self._may_resume_at(event_id):
+            self.query["lastEventId"] = event_id
+            self.trims.on_position()
+        return None
+
+    def _on_line(self, text: str, event_id: str | None) -> T | Error | None:
+        line = json.loads(text)
         if "trimmed" not in line:
-            yield self._on_item(line, event_id)
-            return
+            return self._on_item(line, event_id)
 
         trimmed = line["trimmed"]
         # Nodes of 0.1.8 report the gaps that streams leave in the log.
         if trimmed.get("gap") or not self.trims.is_news(trimmed):
-            return
+            return None
 
         missed = Error("trimmed", "records were trimmed before they were read", details=trimmed)
         if not self.skips_trimmed:
             raise missed
-        yield missed
+        return missed
 
     def _on_item(self, line: Json, event_id: str | None) -> T:
         query = self.query

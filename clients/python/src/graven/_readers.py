@@ -73,7 +73,9 @@ class Reader(Source[T]):
         self._job: Job[None] | None = None
         # Lets concurrent callers share one job. A second job would receive the same items again.
         self._mutex = threading.Lock()
+        # The error that follows the buffered items, and one that ends the read before them.
         self._error: Error | None = None
+        self._failure: Error | None = None
         self._is_closed = False
         self._busy_since = 0.0
 
@@ -83,6 +85,9 @@ class Reader(Source[T]):
             self._busy_since = time.monotonic()
 
         while not self._is_closed:
+            if self._failure:
+                raise self._failure
+
             # A job adds its items before it sets these two, perhaps in another thread.
             error = self._error
             is_complete = self._feed.is_complete
@@ -123,7 +128,14 @@ class Reader(Source[T]):
     def _on_skipped(self, skipped: Error) -> None:
         self._report(skipped)
 
-    async def _wait(self) -> None:
+    def _fail(self, error: Error) -> None:
+        """Ends the read at once, also if its caller waits for an item."""
+        self._failure = error
+        if job := self._job:
+            job.cancel()
+            job.promise.resolve(error)
+
+    async def _wait(self, timeout_s: float | None = None) -> None:
         self._check_process()
         transport = self._core.transport()
         with self._mutex:
@@ -131,8 +143,12 @@ class Reader(Source[T]):
                 return
             job = self._shared_job(transport)
 
-        await job.promise.wait()
+        if not self._failure:
+            await job.promise.wait(timeout_s)
         self._busy_since = time.monotonic()
+        if self._failure or not job.promise.is_done:
+            return
+
         with self._mutex:
             if self._job is job:
                 self._job = None

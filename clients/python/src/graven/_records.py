@@ -96,7 +96,8 @@ def encode_records(
     start = encode_line(target)[:-1] + b"," if target else b"{"
     shared_key = b"" if key is None else key_field % encode(key)
     shared_headers = _headers_field(headers) if headers else b""
-    shared = shared_key + shared_headers
+    plain_start = start + b'"base64":"'
+    plain_end = b'"%b%b}' % (shared_key, shared_headers)
 
     lines = []
     for record in records:
@@ -108,7 +109,7 @@ def encode_records(
         elif record is None:
             raise TypeError("a record must be bytes or str; a tombstone is NewRecord(None, key=..)")
         else:
-            lines.append(b'%b"base64":"%b"%b}' % (start, encode(record), shared))
+            lines.append(plain_start + encode(record) + plain_end)
     return lines
 
 

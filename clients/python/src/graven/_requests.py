@@ -136,6 +136,7 @@ class Attempts:
         self._wait_end = self._began + self._request.wait_s
         self._deadline = self._wait_end + min(self._nodes.timeout_s, self._request.timeout_s)
         self._failures = 0
+        self._last = None
         self._setup_errors.clear()
 
     def on_dequeued(self) -> None:

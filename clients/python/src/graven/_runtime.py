@@ -78,6 +78,9 @@ class Job(Generic[T]):
 
 
 class Runtime(ABC):
+    # Whether the coroutines may await the program's own awaitables.
+    can_suspend: bool
+
     def __init__(self, pool: Pool) -> None:
         self.pool = pool
         self.pid = process_id()
@@ -129,6 +132,8 @@ class _CurrentThread(threading.local):
 
 
 class Threads(Runtime):
+    can_suspend = False
+
     def __init__(self) -> None:
         super().__init__(Pool(BlockingSocket))
         self._current = _CurrentThread()
@@ -222,6 +227,8 @@ class _LoopPromise(Promise[T]):
 
 
 class EventLoop(Runtime):
+    can_suspend = True
+
     def __init__(self) -> None:
         super().__init__(Pool(LoopSocket))
         self._loop = asyncio.get_running_loop()
