@@ -35,20 +35,22 @@ class Installation:
     # The directory in which build-js has compiled the client.
     js: Path | None = None
 
-    def commands(self) -> dict[str, list[str]]:
-        """The command of each driver, by the kind of its client."""
+    def commands(self, program: str) -> dict[str, list[str]]:
+        """The command that runs a program of tests/clients, by the kind of its client."""
         commands: dict[str, list[str]] = {}
         if self.python:
-            commands |= {kind: [str(self.python), str(DRIVERS / "driver.py"), kind] for kind in ("blocking", "asyncio")}
+            script = str(DRIVERS / f"{program}.py")
+            commands |= {kind: [str(self.python), script, kind] for kind in ("blocking", "asyncio")}
         if self.js:
-            commands["js"] = ["node", str(DRIVERS / "driver.mjs"), str(self.js.resolve() / "dist/index.js")]
+            commands["js"] = ["node", str(DRIVERS / f"{program}.mjs"), str(self.js.resolve() / "dist/index.js")]
         return commands
 
 
 class Languages:
     def __init__(self, ports: Ports, installation: Installation, seed: int) -> None:
         self.ports = ports
-        self.commands = installation.commands()
+        self.installation = installation
+        self.commands = installation.commands("driver")
         self.kinds = list(self.commands)
         # A generator of its own, so that the other choices of a seed do not depend on the installation.
         self.random = Random(f"{seed} languages")
@@ -64,9 +66,7 @@ class Languages:
 
     def module(self, kind: str) -> Any:
         if kind not in self.drivers:
-            source = {"PYTHONPATH": str(ROOT / "clients/python/src"), "PYTHONDONTWRITEBYTECODE": "1"}
-            source["PYTHONWARNINGS"] = "ignore:graven"
-            self.drivers[kind] = remote.Driver(self.commands[kind], {**os.environ, **source})
+            self.drivers[kind] = remote.Driver(self.commands[kind], environment())
         return self.drivers[kind].module
 
     @contextlib.contextmanager
@@ -121,6 +121,12 @@ class Languages:
             return "\n".join(lines).encode()
 
         return self.call(kind, f"{caller.name}: read {' '.join(parameters)}", read_all)
+
+
+def environment() -> dict[str, str]:
+    """The environment of a program that uses a client."""
+    source = {"PYTHONPATH": str(ROOT / "clients/python/src"), "PYTHONDONTWRITEBYTECODE": "1"}
+    return {**os.environ, **source, "PYTHONWARNINGS": "ignore:graven"}
 
 
 def reply_of(error: Any) -> Reply:

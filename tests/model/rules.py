@@ -30,6 +30,7 @@ class Rule(enum.Enum):
     CATCHES_UP = "every consumer catches up while a majority is healthy, and ends with its stream"
     LEAVES = "graven's clients promptly leave a node whose disk hangs"
     CURSOR = "a cursor is where its consumers left it"
+    HANDLED = "a program handles each record at least once, and its transactions store each output exactly once"
     DELIVERY = "a queue delivers each record until it is acknowledged, to one worker at a time"
     ORDER = "an ordered queue has one hold in each partition, and its records are finished in order"
     DEAD_LETTER = "a record becomes a dead letter once, and only after its deliveries failed"

@@ -27,6 +27,7 @@ import advice
 import features
 import full_tables
 import log_retention
+import programs
 import read_options
 import readers
 import replays
@@ -58,6 +59,7 @@ EPISODES: dict[str, Part] = {
     "reads": read_options.play,
     "rights": rights.play,
     "whole": scenes.play,
+    "programs": programs.play,
 }
 PARTS = (*EPISODES, "readers", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
@@ -89,7 +91,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
     parser.add_argument("--bucket", action=argparse.BooleanOptionalAction, help="default: every third cluster has one")
     parser.add_argument(
-        "--part", choices=[*PARTS, "consumers"], help="default: readers, features; in long runs all but consumers"
+        "--part", choices=[*PARTS, "consumers"], help="default: readers, programs, features; if long, all but consumers"
     )
     parser.add_argument("--phase", choices=PHASES, action="append", help="run only this phase of the consumers")
     parser.add_argument("--table", choices=[*full_tables.EPISODES, "all"], action="append", help="fill only this table")
@@ -220,7 +222,7 @@ def run(options: argparse.Namespace) -> int:
         options.seeds = options.seeds or 1
 
     # On a busy host, one of the episodes would take all the time of a short run.
-    usual_parts = PARTS if options.seconds >= 600 else ("readers", "features")
+    usual_parts = PARTS if options.seconds >= 600 else ("readers", "programs", "features")
     parts = (options.part,) if options.part else usual_parts
 
     # The readers leave most of a short run to the features.
@@ -235,8 +237,9 @@ def run(options: argparse.Namespace) -> int:
         for part in parts:
             plan = Plan(seed, part, has_bucket, deadline, installation, tables, phases)
             if part in EPISODES:
-                # Each scene of "whole" has another event, so a run of only that part plays them all.
-                share = 1 if options.part == "whole" else 60
+                # Each scene of "whole" has another event, and each round of "programs" other clients. So a run of
+                # only such a part plays them all.
+                share = 1 if options.part in ("whole", "programs") else 60
                 end = min(deadline, time.monotonic() + options.seconds / share)
                 plan = replace(plan, has_bucket=bool(options.bucket), deadline=end)
             elif part == "readers":
