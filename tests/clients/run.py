@@ -169,6 +169,7 @@ class Suite:
             self.check("load", programs.load)
             self.check("crowd", lambda: applications.crowd(secured, self.env))
             self.check("installs", lambda: samples.installs(cluster, self.directory()))
+            self.check("declarations", lambda: samples.declarations(self.js))
             self.check("openapi", lambda: openapi.fuzz(self.cluster(1), self.directory()))
             self.check("browser", lambda: samples.browser(self.program, self.directory(), self.js))
         cases, rounds = self.cases("pipeline", cluster), 10 if IS_LONG else 1

@@ -83,6 +83,12 @@ def tutorials(cluster: Cluster, home: Path, env: dict[str, str], js: Path) -> No
     tutorial(cluster, home, "js", "node", env)
 
 
+def declarations(js: Path) -> None:
+    """The public types must not refer to internal ones, which the compiler strips from the declarations."""
+    options = ["--ignoreConfig", "--noEmit", "--strict", "--module", "nodenext"]
+    run(js / "node_modules/.bin/tsc", *options, "dist/index.d.ts", cwd=js)
+
+
 def installs(cluster: Cluster, home: Path) -> None:
     """Installs each client by each command of its README, and Python's from packages too, and runs the tutorials."""
     checkout = home / "graven"

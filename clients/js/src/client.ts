@@ -5,7 +5,7 @@ import { GravenError, malformed } from "./errors.js";
 import { type Fetch, type ResponseHeaders, sendWithFetch } from "./exchanges.js";
 import { feed, mayHideCut } from "./feeds.js";
 import { Held, type LockOptions } from "./locks.js";
-import { type CommitOptions, ManualReader } from "./manual.js";
+import { ManualReader } from "./manual.js";
 import { sendWithNode } from "./node.js";
 import { appendKey, type Data, decode, encodeRecords, type RecordFields, type RecordLine } from "./records.js";
 import { type Records, StoredRecord, toText } from "./records.js";
@@ -225,6 +225,11 @@ export interface ReadOptions {
   skipTrimmed?: boolean | ((skipped: GravenError) => void);
   /** Ends the iteration with the signal's reason. */
   signal?: AbortSignal;
+}
+
+export interface CommitOptions extends Abortable {
+  /** Is committed together with the cursor's move, or neither is. */
+  transaction?: Transaction;
 }
 
 /** The records of `read`. */

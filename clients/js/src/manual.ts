@@ -1,6 +1,7 @@
 /** The reader of `commit: "manual"`, whose cursor moves only when the program commits a record. */
 
-import { type Abortable, abortable } from "./aborts.js";
+import { abortable } from "./aborts.js";
+import type { CommitOptions } from "./client.js";
 import { type Cursor, type Progress, progressAfter, type ProgressByPartition } from "./cursors.js";
 import { GravenError } from "./errors.js";
 import type { FeedOptions } from "./feeds.js";
@@ -10,11 +11,6 @@ import { type Committed, Transaction } from "./transactions.js";
 
 /** The steps of one page. Each page copies all partitions' offsets, and a commit replays a page. */
 const PAGE_STEPS = 256;
-
-export interface CommitOptions extends Abortable {
-  /** Is committed together with the cursor's move, or neither is. */
-  transaction?: Transaction;
-}
 
 /** A part of the order of delivery. Only its records refer to an earlier page. */
 interface Page {
