@@ -37,7 +37,9 @@ export class Sessions {
 
     for (let tried = 0; tried < SESSIONS_PER_WRITE; tried++) {
       const session = this.#idle.pop() ?? (await this.#open(request, deadline));
-      const numbered = { ...request, query: { ...request.query, ...session }, timeoutMs: timeLeft(deadline) };
+      // V8 is slow to add fields to the result of a spread.
+      const query = Object.assign({}, request.query, session);
+      const numbered = Object.assign({}, request, { query, timeoutMs: timeLeft(deadline) });
       const attempts = new Attempts(this.nodes, numbered);
       try {
         const answer = await this.nodes.send(numbered, attempts);

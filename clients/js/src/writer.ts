@@ -167,8 +167,12 @@ export class Writer {
     const last = batch.at(-1);
     if (!last) return [];
 
+    const { method, path, query, conditions } = last.request;
     const request = {
-      ...last.request,
+      method,
+      path,
+      query,
+      conditions,
       body: batch.map((write) => write.body).join("\n"),
       headers: { "content-type": "application/x-ndjson" },
       writes: true,

@@ -18,6 +18,7 @@ from ._results import Error, Json
 # A node refuses a longer head.
 HEAD_BYTES_MAX = 64 << 10
 _PORTS = {"http": 80, "https": 443}
+_UNRESERVED = re.compile(r"[\w.~-]*", re.ASCII)
 _HEADER_VALUE = re.compile(r"[\t -~]*")
 
 
@@ -175,4 +176,4 @@ def _parameter(value: object) -> str:
     if isinstance(value, int):
         return str(value).lower()
     text = str(value)
-    return text if text.isascii() and text.isalnum() else quote(text, safe="")
+    return text if _UNRESERVED.fullmatch(text) else quote(text, safe="")
