@@ -1,4 +1,4 @@
-"""A consumer that the model test stops and kills: consuming.py blocking|asyncio SETTINGS. See ../model/programs.py."""
+"""A consumer that tests/model/consumer_programs.py stops and kills: consuming.py blocking|asyncio SETTINGS."""
 
 import asyncio
 import json

@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import NoReturn
 
 import advice
+import consumer_programs
 import features
 import full_tables
 import log_retention
-import programs
 import read_options
 import readers
 import replays
@@ -59,7 +59,7 @@ EPISODES: dict[str, Part] = {
     "reads": read_options.play,
     "rights": rights.play,
     "whole": scenes.play,
-    "programs": programs.play,
+    "programs": consumer_programs.play,
 }
 PARTS = (*EPISODES, "readers", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
