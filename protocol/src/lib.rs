@@ -39,7 +39,7 @@ pub use connection::stream_kind::StreamKind;
 pub use connection::{call, operation, wire};
 pub use failure::{Detail, ErrorCode, Failure, Outcome};
 pub use levels::FEATURE_LEVEL;
-pub use log::{append, feed, group_header, positions, receipts};
+pub use log::{append, feed, group_header, positions, receipts, window};
 pub use records::{record_fields, record_meta, record_time};
 pub use security::actions::{Action, role_needed};
 pub use security::{access, audit, tokens};

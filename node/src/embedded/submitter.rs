@@ -1,12 +1,11 @@
 //! Forwards the embedding application's records to the leader. The application may submit records
 //! on any node. One task sends them all through one append session.
 //!
-//! The task keeps a window of appends in flight. After a temporary failure it waits for the
+//! The task keeps a [`Window`] of appends in flight. After a temporary failure it waits for the
 //! remaining answers, and then resends everything unanswered in order; the leader recognizes what
 //! it has stored already. Any other failure ends the session, because it leaves a gap in the
 //! sequence numbers. An append is never resent in another session, which could store it twice.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -14,11 +13,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::lock::lock;
-use graven_net::server::{ErrorCode, Failure, Outcome};
+use graven_net::server::{Ack, ErrorCode, Failure, Outcome, Rejection};
 use graven_net::task;
 use graven_protocol::reason::Reason;
+use graven_protocol::window::{Fate, Window};
 use graven_replica::LogOffset;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -29,9 +28,6 @@ use super::waiting::{AppendId, Waiting};
 use crate::requests::write_error::WriteError;
 use crate::service::LeaderLink;
 
-/// Maximum span of sequence numbers from the oldest to the newest unanswered append. The leader
-/// remembers twice this many results per session.
-const WINDOW: u64 = 256;
 /// Pending submissions fail if no leader confirms any of them for this long.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -156,148 +152,122 @@ type AppendResult = (u64, Result<LogOffset, WriteError>);
 
 struct Session<'a, R> {
     sender: &'a Sender<R>,
-    id: u64,
-    next_sequence: u64,
-    /// The appends that no leader has confirmed, by sequence number.
-    unconfirmed: BTreeMap<u64, Unconfirmed>,
+    window: Window<AppendId>,
     in_flight: FuturesUnordered<BoxFuture<'static, AppendResult>>,
-    /// The most significant failure since the appends were last sent. A permanent failure outranks
-    /// a temporary one. A gap ranks lowest, because it only means that an earlier append has not
-    /// reached the leader.
-    failure: Option<WriteError>,
+    /// Why no leader has taken the appends since the last confirmation.
+    obstacle: Option<Failure>,
     /// The start of the timeout: when an append was last confirmed, or sent while no other append
     /// was unconfirmed.
     progress_at: Instant,
-}
-
-struct Unconfirmed {
-    group: Group,
-    /// The number of attempts to send this append that were not refused, and so may have stored it.
-    open_attempts: u32,
 }
 
 impl<'a, R> Session<'a, R> {
     fn new(sender: &'a Sender<R>, id: u64) -> Session<'a, R> {
         Session {
             sender,
-            id,
-            next_sequence: 1,
-            unconfirmed: BTreeMap::new(),
+            window: Window::new(id, 1),
             in_flight: FuturesUnordered::new(),
-            failure: None,
+            obstacle: None,
             progress_at: Instant::now(),
         }
     }
 
     async fn run(mut self) {
         let mut timer = std::pin::pin!(tokio::time::sleep(TIMEOUT));
-        let failure = loop {
-            if self.in_flight.is_empty()
-                && let Some(failure) = self.failure.take()
-            {
-                if !is_temporary(&failure) || self.progress_at.elapsed() >= TIMEOUT {
-                    break failure;
+        loop {
+            if let Some(failure) = self.window.failure().cloned() {
+                return self.fail_unconfirmed(&failure);
+            }
+            if self.in_flight.is_empty() && self.window.must_rewind() {
+                if self.progress_at.elapsed() >= TIMEOUT {
+                    return self.time_out();
                 }
-                self.resend().await;
+                self.sender.link.pause().await;
+                self.window.rewind();
+                self.send().await;
             }
 
-            let room = self.room();
             tokio::select! {
                 biased;
                 Some(answer) = self.in_flight.next() => self.on_answer(answer),
-                () = self.sender.queue.filled(), if room > 0 => self.send_queued(room).await,
-                () = &mut timer, if !self.unconfirmed.is_empty() => {
+                () = self.sender.queue.filled(), if self.window.room() > 0 => self.send_queued().await,
+                () = &mut timer, if !self.window.is_empty() => {
                     if self.progress_at.elapsed() >= TIMEOUT {
-                        break timed_out().into();
+                        return self.time_out();
                     }
                     timer.as_mut().reset(self.progress_at + TIMEOUT);
                 }
             }
-        };
-        self.end(failure);
+        }
     }
 
-    /// How many more appends may be sent now.
-    fn room(&self) -> usize {
-        let oldest = self.unconfirmed.keys().next().copied().unwrap_or(self.next_sequence);
-        if self.failure.is_some() { 0 } else { (oldest + WINDOW - self.next_sequence) as usize }
-    }
-
-    async fn send_queued(&mut self, room: usize) {
-        if self.unconfirmed.is_empty() {
+    async fn send_queued(&mut self) {
+        if self.window.is_empty() {
             self.progress_at = Instant::now();
         }
 
         // Yield first, so that other tasks that are ready to run can add their records to the
         // batch.
         tokio::task::yield_now().await;
-        for ProposalBatch { mut builder, callers, .. } in self.sender.queue.take(room) {
-            let sequence = self.next_sequence;
-            self.next_sequence += 1;
-            self.sender.waiting.insert_sent(AppendId { session: self.id, sequence }, callers);
-
-            let spec = GroupHeaderSpec { session: Some(self.id), sequence: Some(sequence), ..Default::default() };
-            self.unconfirmed.insert(sequence, Unconfirmed { group: builder.finish(spec), open_attempts: 0 });
-            self.send(sequence).await;
+        for ProposalBatch { mut builder, callers, .. } in self.sender.queue.take(self.window.room()) {
+            let id = AppendId { session: self.window.session(), sequence: self.window.next_sequence() };
+            self.sender.waiting.insert_sent(id, callers);
+            self.window.push(id, |spec| builder.finish(spec));
         }
+        self.send().await;
     }
 
-    async fn resend(&mut self) {
-        self.sender.link.pause().await;
-        for sequence in Vec::from_iter(self.unconfirmed.keys().copied()) {
-            self.send(sequence).await;
+    async fn send(&mut self) {
+        while let Some((group, &AppendId { sequence, .. })) = self.window.next_attempt() {
+            let answered = self.sender.link.send(group.clone()).await;
+            self.in_flight.push(Box::pin(answered.map(move |result| (sequence, result))));
         }
-    }
-
-    async fn send(&mut self, sequence: u64) {
-        let Some(append) = self.unconfirmed.get_mut(&sequence) else { return };
-        append.open_attempts += 1;
-        let answered = self.sender.link.send(append.group.clone()).await;
-        self.in_flight.push(Box::pin(answered.map(move |result| (sequence, result))));
     }
 
     fn on_answer(&mut self, (sequence, result): AppendResult) {
-        let error = match result {
-            Ok(first) => {
-                self.unconfirmed.remove(&sequence);
+        match &result {
+            Ok(_) => {
+                self.obstacle = None;
                 self.progress_at = Instant::now();
-                return self.sender.waiting.on_committed(AppendId { session: self.id, sequence }, first);
             }
-            Err(error) => error,
-        };
-
-        if let Some(append) = self.unconfirmed.get_mut(&sequence).filter(|_| error.failure.outcome == Outcome::Refused)
-        {
-            append.open_attempts -= 1;
+            Err(error) if lacks_leader(&error.failure) => self.obstacle = Some(error.failure.clone()),
+            Err(_) => {}
         }
-        let rank = |error: &WriteError| (!is_temporary(error), !is_gap(error));
-        if self.failure.as_ref().is_none_or(|earlier| rank(&error) > rank(earlier)) {
-            self.failure = Some(error);
+
+        // The callers need only the first offset.
+        let ack = |first: LogOffset| Ack { first: first.0, last: first.0, records: 1, term: 0, timestamp: 0 };
+        self.window.on_answer(sequence, result.map(ack).map_err(rejection_of));
+        while let Some((id, ack)) = self.window.pop_stored() {
+            self.sender.waiting.on_committed(id, LogOffset(ack.first));
         }
     }
 
-    /// Ends the session, and fails its unconfirmed appends. If `cause` is temporary, no leader
-    /// was reached in time, and the batches that are still queued fail too.
-    fn end(self, cause: WriteError) {
-        for (sequence, append) in self.unconfirmed {
-            let outcome = if append.open_attempts > 0 { Outcome::Unknown } else { Outcome::Refused };
-            let error = Failure { outcome, ..cause.failure.clone() }.into();
-            self.sender.waiting.fail(AppendId { session: self.id, sequence }, &error);
-        }
-        if is_temporary(&cause) {
-            self.sender.refuse_queued(cause.failure);
+    /// Ends the session because no leader was reached in time. The queued batches fail too.
+    fn time_out(mut self) {
+        let failure = self.obstacle.take().unwrap_or_else(timed_out);
+        self.fail_unconfirmed(&failure);
+        self.sender.refuse_queued(failure);
+    }
+
+    fn fail_unconfirmed(&mut self, failure: &Failure) {
+        let waiting = &self.sender.waiting;
+        for (id, fate) in self.window.close() {
+            match fate {
+                Fate::Stored(ack) => waiting.on_committed(id, LogOffset(ack.first)),
+                Fate::Unknown => waiting.fail(id, &Failure { outcome: Outcome::Unknown, ..failure.clone() }.into()),
+                Fate::Refused => waiting.fail(id, &Failure { outcome: Outcome::Refused, ..failure.clone() }.into()),
+            }
         }
     }
 }
 
-/// Whether a retry of an append may succeed.
-fn is_temporary(error: &WriteError) -> bool {
-    is_gap(error) || lacks_leader(&error.failure)
-}
-
-/// Whether an earlier append of the session has not reached the leader.
-fn is_gap(error: &WriteError) -> bool {
-    matches!(error.reason, Reason::Gap { .. })
+fn rejection_of(WriteError { failure, reason, .. }: WriteError) -> Rejection {
+    match (reason, failure.outcome) {
+        (Reason::Gap { expected }, _) => Rejection::Gap { expected },
+        _ if !lacks_leader(&failure) => Rejection::Failed(failure),
+        (_, Outcome::Refused) => Rejection::Again,
+        _ => Rejection::Unsure,
+    }
 }
 
 fn lacks_leader(failure: &Failure) -> bool {

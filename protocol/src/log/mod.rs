@@ -5,3 +5,4 @@ pub mod feed;
 pub mod group_header;
 pub mod positions;
 pub mod receipts;
+pub mod window;

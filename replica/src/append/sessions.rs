@@ -19,6 +19,8 @@
 mod codec;
 mod eviction;
 mod opening;
+#[cfg(test)]
+mod window_tests;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;

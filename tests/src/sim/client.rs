@@ -1,14 +1,17 @@
 //! Simulated clients: writers with sessions, and subscribers.
 //!
-//! A writer behaves like the client library: it keeps several appends in flight. When one is
+//! A writer keeps several appends in flight, in the client library's [`Window`]. When one is
 //! refused, lost or late, it sends all unacknowledged appends again, in order, under the same
 //! session and sequence numbers, and perhaps to another node. Every fifth append has an idempotency
 //! key instead, as those that come over HTTP.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
-use graven_replica::append::idempotency_keys::{KEY_BIT, has_key};
+use graven_protocol::append::Ack;
+use graven_protocol::window::Window;
+use graven_replica::append::idempotency_keys::KEY_BIT;
+use graven_replica::append::sessions::Placed;
 use graven_replica::workers::log_reader::ReadCursor;
 use graven_replica::{Answer, Rejection, View};
 
@@ -30,13 +33,17 @@ pub struct Writer {
     /// Mean pause between two actions.
     pace_us: u64,
     pub(crate) patience_us: u64,
-    window: usize,
-    session: Option<u64>,
+    /// Maximum number of appends from the oldest unacknowledged one on.
+    in_flight_max: u64,
+    /// The appends of the open session, each with its number.
+    session: Option<Window<u64>>,
+    /// The unacknowledged appends that have an idempotency key, by their numbers.
+    keyed: BTreeMap<u64, Keyed>,
     opening: Option<(u64, u64)>,
-    next_sequence: u64,
     /// Number of appends so far.
     made: u64,
-    pending: VecDeque<Pending>,
+    /// The attempts whose answers still count, by request.
+    attempts: BTreeMap<u64, Attempt>,
     /// Number of further appends; `None` while faults go on.
     budget: Option<u64>,
     fences: bool,
@@ -46,11 +53,16 @@ pub struct Writer {
 }
 
 #[derive(Debug)]
-struct Pending {
-    sequence: u64,
+struct Keyed {
     group: Group,
-    sent: Option<(u64, u64)>,
-    acknowledged: bool,
+    is_sent: bool,
+}
+
+#[derive(Debug)]
+struct Attempt {
+    /// The number of the append.
+    number: u64,
+    sent_us: u64,
 }
 
 /// A request of a writer to its target.
@@ -74,12 +86,12 @@ impl Writer {
             patience_us: *rng.pick(&PATIENCE_US),
             // Many tiny appends, so that the unsynced part of the log is longer than a record of
             // term and vote.
-            window: if tiny { *rng.pick(&[8, 64, 128]) } else { *rng.pick(&[1, 4, 8]) },
+            in_flight_max: if tiny { *rng.pick(&[8, 64, 128]) } else { *rng.pick(&[1, 4, 8]) },
             session: None,
+            keyed: BTreeMap::new(),
             opening: None,
-            next_sequence: 1,
             made: 0,
-            pending: VecDeque::new(),
+            attempts: BTreeMap::new(),
             budget: None,
             fences: rng.chance(300),
             tiny,
@@ -102,20 +114,20 @@ impl Writer {
     pub(crate) fn restart(&mut self) {
         self.session = None;
         self.opening = None;
-        self.pending.clear();
+        self.keyed.clear();
+        self.attempts.clear();
     }
 
     /// An unacknowledged append of the current session.
     #[must_use]
     pub fn unsettled(&self) -> Option<Group> {
-        let of_session = self.pending.iter().rfind(|pending| !has_key(pending.group.header()));
-        self.session.and(of_session).map(|pending| pending.group.clone())
+        self.session.as_ref()?.appends().next_back().map(|(group, _)| group.clone())
     }
 
     /// Whether all appends are acknowledged, and no further ones follow.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        self.budget == Some(0) && self.pending.is_empty()
+        self.budget == Some(0) && self.in_flight() == 0
     }
 
     /// Adds the requests that the writer sends now to `out`. `committed` is an offset that the log
@@ -137,32 +149,45 @@ impl Writer {
             }
             return;
         }
-        if self.pending.iter().any(|pending| pending.sent.is_some_and(|(_, at)| now_us - at > self.patience_us)) {
+        if self.attempts.values().any(|attempt| now_us - attempt.sent_us > self.patience_us) {
             self.move_on(None);
             self.send_again();
         }
         // The client sometimes crashes. Its appends in flight may be committed or not, and are
         // never repeated.
         if self.budget.is_none() && self.rng.chance(4) {
-            self.session = None;
-            self.pending.clear();
-            return;
+            return self.restart();
         }
         let mut fresh = 1 + self.rng.below(if self.tiny { 24 } else { 3 });
-        while fresh > 0 && self.pending.len() < self.window && self.budget != Some(0) {
+        while fresh > 0 && self.in_flight() < self.in_flight_max && self.budget != Some(0) {
             fresh -= 1;
             self.budget = self.budget.map(|left| left - 1);
             self.made += 1;
-            let group = self.make_group(committed);
-            self.next_sequence += u64::from(!has_key(group.header()));
-            let sequence = group.header().sequence.unwrap_or(0);
-            self.pending.push_back(Pending { sequence, group, sent: None, acknowledged: false });
+            self.add_append(committed);
         }
-        for pending in self.pending.iter_mut().filter(|pending| pending.sent.is_none() && !pending.acknowledged) {
+        for (number, group) in self.take_unsent() {
             let request = name();
-            pending.sent = Some((request, now_us));
-            out.push((request, Wish::Append(pending.group.clone())));
+            self.attempts.insert(request, Attempt { number, sent_us: now_us });
+            out.push((request, Wish::Append(group)));
         }
+    }
+
+    /// The number of appends from the oldest unacknowledged one on.
+    fn in_flight(&self) -> u64 {
+        let of_session = self.session.iter().flat_map(|window| window.appends().next()).map(|(_, number)| number);
+        of_session.chain(self.keyed.keys().next()).min().map_or(0, |oldest| self.made + 1 - oldest)
+    }
+
+    fn take_unsent(&mut self) -> BTreeMap<u64, Group> {
+        let mut unsent = BTreeMap::new();
+        while let Some((group, number)) = self.session.as_mut().and_then(Window::next_attempt) {
+            unsent.insert(*number, group.clone());
+        }
+        for (number, keyed) in self.keyed.iter_mut().filter(|(_, keyed)| !keyed.is_sent) {
+            keyed.is_sent = true;
+            unsent.insert(*number, keyed.group.clone());
+        }
+        unsent
     }
 
     /// Handles the answer to a request.
@@ -170,37 +195,19 @@ impl Writer {
         if self.opening.is_some_and(|(opening, _)| opening == request) {
             self.opening = None;
             match answer {
-                Ok(Answer::SessionOpened { session }) => {
-                    self.session = Some(session);
-                    self.next_sequence = 1;
-                }
+                Ok(Answer::SessionOpened { session }) => self.session = Some(Window::new(session, 1)),
                 other => self.move_on(other.err()),
             }
             return;
         }
-        // The answer to an earlier attempt counts only if it is an acknowledgement.
-        if let Ok(Answer::Appended(placed)) = answer {
-            let found = self.pending.iter_mut().find(|pending| {
-                pending.sequence == placed.sequence && pending.sent.is_some_and(|(current, _)| current == request)
-            });
-            if let Some(pending) = found {
-                pending.acknowledged = true;
-                pending.sent = None;
-            }
-            while self.pending.front().is_some_and(|pending| pending.acknowledged) {
-                self.pending.pop_front();
-            }
-            return;
-        }
-        if !self.pending.iter().any(|pending| pending.sent.is_some_and(|(current, _)| current == request)) {
-            return;
-        }
+        let Some(&Attempt { number, .. }) = self.attempts.get(&request) else { return };
         match answer {
-            // No later append of this session can be committed: open another session.
-            Err(Rejection::Conflict { .. } | Rejection::Fenced { .. }) => {
-                self.session = None;
-                self.pending.clear();
+            Ok(Answer::Appended(placed)) => {
+                self.attempts.remove(&request);
+                self.on_stored(number, placed);
             }
+            // No later append of this session can be committed: open another session.
+            Err(Rejection::Conflict { .. } | Rejection::Fenced { .. }) => self.restart(),
             Err(rejection) => {
                 self.move_on(Some(rejection));
                 self.send_again();
@@ -209,10 +216,23 @@ impl Writer {
         }
     }
 
+    fn on_stored(&mut self, number: u64, placed: Placed) {
+        if self.keyed.remove(&number).is_none()
+            && let Some(window) = &mut self.session
+        {
+            let Placed { sequence, first, count, term, timestamp_ms, .. } = placed;
+            let records = u64::from(count);
+            let ack = Ack { first, last: first + records - 1, records, term, timestamp: timestamp_ms };
+            window.on_answer(sequence, Ok(ack));
+            while window.pop_stored().is_some() {}
+        }
+    }
+
     fn send_again(&mut self) {
-        for pending in &mut self.pending {
-            self.retries += u64::from(pending.sent.is_some());
-            pending.sent = None;
+        self.retries += std::mem::take(&mut self.attempts).len() as u64;
+        self.keyed.values_mut().for_each(|keyed| keyed.is_sent = false);
+        if let Some(window) = &mut self.session {
+            window.rewind();
         }
     }
 
@@ -228,11 +248,13 @@ impl Writer {
         self.target = told.unwrap_or_else(|| self.rng.between(1, self.nodes + 1));
     }
 
-    fn make_group(&mut self, committed: u64) -> Group {
+    fn add_append(&mut self, committed: u64) {
+        let Some(window) = &mut self.session else { return };
+        let session = Some(window.session());
         let mut builder = GroupBuilder::new();
         let records = if self.tiny { 1 } else { 1 + self.rng.below(4) };
         for at in 0..records {
-            let mut payload = format!("w{}.{:?}.{}.{at}.", self.id, self.session, self.made).into_bytes();
+            let mut payload = format!("w{}.{session:?}.{}.{at}.", self.id, self.made).into_bytes();
             let padding = match self.rng.below(1000) {
                 _ if self.tiny => 0,
                 // Larger than the replication window, and sometimes than a segment.
@@ -250,11 +272,13 @@ impl Writer {
         let expected_offset = self.rng.chance(30).then_some(committed);
         // Fences grow, but not strictly: about half of the appends meet a higher fence.
         let fence = (self.fences && self.rng.chance(200)).then(|| 1 + committed / 16 + self.rng.below(16));
-        let (session, sequence) = match self.made % 5 {
-            0 => (self.session.map(|session| KEY_BIT | session << 24 | self.made), self.made),
-            _ => (self.session, self.next_sequence),
-        };
-        builder.finish(GroupHeaderSpec { session, sequence: Some(sequence), expected_offset, fence })
+        if self.made.is_multiple_of(5) {
+            let key = session.map(|session| KEY_BIT | session << 24 | self.made);
+            let spec = GroupHeaderSpec { session: key, sequence: Some(self.made), expected_offset, fence };
+            self.keyed.insert(self.made, Keyed { group: builder.finish(spec), is_sent: false });
+        } else {
+            window.push(self.made, |spec| builder.finish(GroupHeaderSpec { expected_offset, fence, ..spec }));
+        }
     }
 }
 

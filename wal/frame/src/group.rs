@@ -429,6 +429,7 @@ impl GroupBuilder {
             return Err(RecordError::GroupFull { size, limit: MAX_GROUP_BYTES });
         }
 
+        self.buffer.reserve(size - self.buffer.len());
         if self.buffer.is_empty() {
             self.buffer.put_bytes(0, GROUP_HEADER_BYTES);
         }
@@ -452,6 +453,16 @@ impl GroupBuilder {
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
+    }
+
+    /// The metadata and the payload of each record since the last [`GroupBuilder::finish`].
+    pub fn records(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut rest = self.buffer.get(GROUP_HEADER_BYTES..).unwrap_or_default();
+        std::iter::from_fn(move || {
+            let head = rest.split_off(..RECORD_HEADER_BYTES)?;
+            let meta = rest.split_off(..read_u32(head, 4) as usize)?;
+            Some((meta, rest.split_off(..read_u32(head, 0) as usize)?))
+        })
     }
 
     /// Returns the group with all records added. The builder is empty afterwards.

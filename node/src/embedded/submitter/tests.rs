@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use graven_frame::{Chain, Frame, GroupHeader, HeaderSpec, Kind};
+use graven_frame::{Chain, Frame, Group, GroupHeader, HeaderSpec, Kind};
 use graven_raft::Index;
 use graven_replica::Rejection;
 use graven_replica::append::sessions::{Placed, Sessions, Verdict};
