@@ -272,7 +272,18 @@ fn refuses_attempt(rejection: &Rejection) -> bool {
 }
 
 /// Whether `failure` also rules out the append's other attempts. Nodes check conditions only after
-/// they have looked for a duplicate, so no earlier attempt is stored.
-fn refuses_all_attempts(_header: &GroupHeader, failure: &Failure) -> bool {
-    matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
+/// they have looked for a duplicate, so none of those is stored yet. A delayed one stays out only
+/// if the condition can never hold again.
+fn refuses_all_attempts(header: &GroupHeader, failure: &Failure) -> bool {
+    match (failure.code, failure.number("next_offset")) {
+        // A stream that was dropped or closed stays so.
+        (ErrorCode::NotFound | ErrorCode::Closed, _) => true,
+        // The end may still reach an offset that lies ahead.
+        (ErrorCode::Conflict, Some(next_offset)) => header.expected_offset.is_some_and(|offset| offset < next_offset),
+        // The records do not fit the stream's content type, which never changes.
+        (ErrorCode::Conflict, None) => true,
+        // A lost lock is never held again under its token, but an admin may lower the log's fence.
+        (ErrorCode::Fenced, _) => failure.number("fence").is_none(),
+        _ => false,
+    }
 }
