@@ -102,10 +102,7 @@ pub struct DeferredWake(Arc<Answers>);
 
 impl Drop for DeferredWake {
     fn drop(&mut self) {
-        match &self.0.collector {
-            Some(collector) => collector.deliver(&self.0),
-            None => self.0.ready.notify_one(),
-        }
+        self.0.ready.notify_one();
     }
 }
 
@@ -117,37 +114,12 @@ pub(super) struct Answers {
     /// Wakes [`Answers::room`] when the stream's limits may allow reading another append. That is
     /// the case after answers were sent, or after an append was accepted.
     room_changed: Notify,
-    /// If set, no task sends the answers. They are collected instead, and passed to a callback
-    /// together once all appends are answered.
-    collector: Option<Collector>,
-}
-
-/// A callback with two arguments: all collected answers, and the number of appends that were
-/// refused because of a client error.
-pub(super) type Deliver = Box<dyn FnOnce(Vec<Answer>, u32) + Send>;
-
-struct Collector(Mutex<Option<Deliver>>);
-
-impl Collector {
-    fn deliver(&self, answers: &Answers) {
-        let Some(deliver) = lock(&self.0).take() else { return };
-        let collected = std::mem::take(&mut lock(&answers.state).collected);
-        deliver(collected, answers.take_refused());
-    }
-}
-
-impl std::fmt::Debug for Collector {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Collector")
-    }
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// Encoded answers that are ready to be sent.
     buffer: BytesMut,
-    /// The answers gathered so far, if a [`Collector`] receives them instead of the stream.
-    collected: Vec<Answer>,
     unanswered: usize,
     /// Number of appends refused because of a client error. [`Answers::room`] and
     /// [`Answers::take_refused`] reset this count.
@@ -174,14 +146,6 @@ impl State {
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 
 impl Answers {
-    /// Creates a queue that collects the answers to `count` appends, and then passes them to
-    /// `deliver`. `deliver` runs on the thread that answers the last append. All `AppendReply`
-    /// handles must be created before the first append is answered.
-    pub(super) fn collecting(count: usize, deliver: Deliver) -> Answers {
-        let state = Mutex::new(State { collected: Vec::with_capacity(count), ..State::default() });
-        Answers { state, collector: Some(Collector(Mutex::new(Some(deliver)))), ..Answers::default() }
-    }
-
     /// Counts one more unanswered append, and returns the handle that answers it.
     pub(super) fn reply(
         self: &Arc<Self>,
@@ -277,10 +241,6 @@ impl Answers {
 
         if state.closed {
             return false;
-        }
-        if self.collector.is_some() {
-            state.collected.push(answer);
-            return state.unanswered == 0;
         }
 
         let must_wake = state.buffer.is_empty();

@@ -242,45 +242,21 @@ async fn submit<S: Service>(service: &S, context: &AppendContext, mut group: Gro
         return reply.done(Err(Rejection::Failed(failure)));
     }
 
-    if let Err(failure) = service.may_append(&context.caller) {
-        (group, reply) = never_stored(&group, reply, failure);
-    } else if group.header().fence.is_some_and(is_of_stream) {
-        let checked = async {
-            if context.caller.scope.is_some() {
-                service.check_reach(&context.caller, &group).await?;
-            }
-            if let Err(failure) = check_quota(service, &context.caller).await
-                && !service.waives_quota(&context.caller, &group).await
-            {
-                return Err(Rejection::Failed(failure));
-            }
-            service.check(&group).await
-        };
-        match context.window.wait(checked).await {
-            Ok(()) => {}
-            Err(Rejection::Failed(failure)) => (group, reply) = never_stored(&group, reply, failure),
-            Err(rejection) => return reply.done(Err(rejection)),
+    match context.window.wait(service.admit(&context.caller, &group)).await {
+        Ok(()) => {}
+        // The append may be the retry of one that a leader with other rules has stored. Only the
+        // service can tell, so it gets a placeholder.
+        Err(Rejection::Failed(failure)) => {
+            group = unstorable(&group);
+            reply = reply.refuse_with(failure);
         }
+        Err(rejection) => return reply.done(Err(rejection)),
     }
 
     while let Err(Busy(returned)) = service.append(group, reply) {
         (group, reply) = *returned;
         context.window.wait(service.ready()).await;
     }
-}
-
-/// Checks the caller's disk quota. Only callers with a restricted scope have a quota.
-pub(super) async fn check_quota<S: Service>(service: &S, caller: &Caller) -> Result<(), Failure> {
-    if caller.scope.is_some() { service.check_quota(caller).await } else { Ok(()) }
-}
-
-/// Refuses an invalid append with `failure`, unless the append is already stored. It may be stored
-/// if it is a retry, and a leader with other rules accepted the first attempt.
-///
-/// Only the service can tell, so this returns a placeholder to submit instead of the append. The
-/// service acknowledges the placeholder if it is a duplicate, and never stores it.
-pub(super) fn never_stored(group: &Group, reply: AppendReply, failure: Failure) -> (Group, AppendReply) {
-    (unstorable(group), reply.refuse_with(failure))
 }
 
 /// Builds a placeholder append that tests whether `group` is already stored. The placeholder has

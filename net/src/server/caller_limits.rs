@@ -94,6 +94,6 @@ impl CallerLimits {
 
 /// The number of bytes that `group` counts against the memory limits: its size plus a fixed
 /// overhead.
-pub(super) fn charged_bytes(group: &Group) -> usize {
+fn charged_bytes(group: &Group) -> usize {
     group.body().len() + GROUP_OVERHEAD_BYTES
 }

@@ -28,13 +28,12 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::append::{self, AppendContext};
-use super::client_limits::ClientLimits;
 use super::context::ServerContext;
 use super::flow_control::{ReceiveWindow, WindowBudget};
 use super::violation::Violation;
 use super::{
-    Ack, AppendsDone, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call,
-    in_process, keys, local, snapshots, streams,
+    Ack, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call, in_process, keys,
+    snapshots, streams,
 };
 use crate::framing::chunk_writer::{ChunkBuffer, finish};
 use crate::framing::error::ExchangeError;
@@ -115,28 +114,17 @@ impl ListenerHandle {
 
 /// The client listener as a trait object, which erases the type of its [`Service`].
 pub(super) trait Serve: Send + Sync {
-    fn limits(&self) -> &ClientLimits;
     fn serve_in_process(self: Arc<Self>, caller: Caller) -> Result<InProcess, Failure>;
     fn serve(self: Arc<Self>, stream: ForwardedStream) -> Answering<()>;
-    fn append_all(self: Arc<Self>, caller: Caller, groups: Vec<Group>, done: AppendsDone) -> Answering<()>;
     fn ask(self: Arc<Self>, caller: Caller, request: Request) -> Answering<Response>;
     fn change_key(self: Arc<Self>, caller: Caller, write: KeyWrite) -> Answering<KeyReply>;
-    fn check_quota(self: Arc<Self>, caller: Caller) -> Answering<Result<(), Failure>>;
 }
 
 type Answering<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 impl<S: Service> Serve for ServerContext<S> {
-    fn limits(&self) -> &ClientLimits {
-        &self.client_limits
-    }
-
     fn serve_in_process(self: Arc<Self>, caller: Caller) -> Result<InProcess, Failure> {
         in_process::start(self, caller)
-    }
-
-    fn append_all(self: Arc<Self>, caller: Caller, groups: Vec<Group>, done: AppendsDone) -> Answering<()> {
-        Box::pin(async move { local::append_all(&self, &caller, groups, done).await })
     }
 
     fn ask(self: Arc<Self>, caller: Caller, request: Request) -> Answering<Response> {
@@ -145,10 +133,6 @@ impl<S: Service> Serve for ServerContext<S> {
 
     fn change_key(self: Arc<Self>, caller: Caller, write: KeyWrite) -> Answering<KeyReply> {
         Box::pin(async move { keys::change(&self, caller, write).await })
-    }
-
-    fn check_quota(self: Arc<Self>, caller: Caller) -> Answering<Result<(), Failure>> {
-        Box::pin(async move { self.service.check_quota(&caller).await })
     }
 
     fn serve(self: Arc<Self>, stream: ForwardedStream) -> Answering<()> {

@@ -94,8 +94,8 @@ impl ServerConfig {
             window_bytes: 1 << 20,
             total_window_bytes: 128 << 20,
             max_streams: 256,
-            // Equals the client library's default for unacknowledged bytes in flight.
-            connection_bytes: 4 << 20,
+            // Equals the client library's default bound on unacknowledged bytes in flight.
+            connection_bytes: 16 << 20,
             total_bytes: 128 << 20,
             client_bytes: 96 << 20,
             max_record_bytes: 1 << 20,

@@ -34,7 +34,6 @@ pub use graven_protocol::{
     Response, SocketHealth, StorageHealth, SyncHealth, Usage,
 };
 pub use listener::{Server, ServerConfig, ServerStats, StartError};
-pub use local::AppendsDone;
 pub use origin::{Credential, Origin};
 #[doc(hidden)]
 pub use permit::without_permit;
@@ -89,53 +88,15 @@ pub trait Service: Send + Sync + 'static {
     /// reading the stream, and offers the same batch again when [`Service::ready`] resolves.
     fn append(&self, group: Group, reply: AppendReply) -> Result<(), Busy>;
 
-    /// Accepts several appends in order, like [`Service::append`], and removes the accepted ones
-    /// from `appends`. The listener offers the remaining appends again when [`Service::ready`]
-    /// resolves.
-    fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
-        let mut rest = std::mem::take(appends).into_iter();
-        while let Some((group, reply)) = rest.next() {
-            if let Err(Busy(returned)) = self.append(group, reply) {
-                appends.extend(std::iter::once(*returned).chain(rest));
-                return;
-            }
-        }
-    }
-
-    /// Validates the records of an append to a named stream, before [`Service::append`]. The future
-    /// may wait. The default implementation accepts all records.
+    /// Decides whether `caller` may append `group`, before [`Service::append`]. The listener has
+    /// checked the caller's role, and [`Caller::check_append`]. The future may wait. The default
+    /// implementation refuses callers with a restricted scope, and accepts all records.
     ///
     /// # Errors
     /// The reason why the append must not be stored. If the append is a retry and is already
     /// stored, a [`Rejection::Failed`] is ignored and the client gets the acknowledgement.
-    fn check(&self, _group: &Group) -> impl Future<Output = Result<(), Rejection>> + Send {
-        std::future::ready(Ok(()))
-    }
-
-    /// Checks that a caller with a restricted scope reaches the stream of `group`, whose name has
-    /// passed [`Caller::check_append`]. The future may wait.
-    ///
-    /// # Errors
-    /// As [`Service::check`].
-    fn check_reach(&self, _caller: &Caller, _group: &Group) -> impl Future<Output = Result<(), Rejection>> + Send {
-        std::future::ready(Ok(()))
-    }
-
-    /// Checks the disk quota of a caller with a restricted scope, before [`Service::append`]. The
-    /// future may wait. The default implementation refuses the append, because a service that does
-    /// not override it may not know about scopes.
-    ///
-    /// # Errors
-    /// As [`Service::check`].
-    fn check_quota(&self, caller: &Caller) -> impl Future<Output = Result<(), Failure>> + Send {
-        std::future::ready(caller.check_unrestricted("use this node"))
-    }
-
-    /// Whether to accept `group` although [`Service::check_quota`] has failed, because the append
-    /// serves to free disk space (tombstones, for example). The service may count it against a
-    /// separate quota.
-    fn waives_quota(&self, _caller: &Caller, _group: &Group) -> impl Future<Output = bool> + Send {
-        std::future::ready(false)
+    fn admit(&self, caller: &Caller, _group: &Group) -> impl Future<Output = Result<(), Rejection>> + Send {
+        std::future::ready(caller.check_unrestricted("use this node").map_err(Rejection::Failed))
     }
 
     /// Resolves when the service's queue has room again, after [`Service::append`] returned
@@ -251,15 +212,6 @@ pub trait Service: Send + Sync + 'static {
     /// There is no such member, or it is not connected.
     fn forward_to(&self, _node: &str) -> impl Future<Output = Result<ForwardedStream, String>> + Send {
         std::future::ready(Err("this node does not forward streams".to_owned()))
-    }
-
-    /// Checks that `caller` may append at all. This is an extra check, after that of the caller's
-    /// role. The default implementation allows every caller.
-    ///
-    /// # Errors
-    /// The failure with which all appends of the caller are refused.
-    fn may_append(&self, _caller: &Caller) -> Result<(), Failure> {
-        Ok(())
     }
 
     /// Returns a channel that holds the current leader. The listener announces every leader change

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
+use futures_util::FutureExt as _;
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_net::client::Outcome;
-use graven_net::server::{Caller, ListenerHandle};
+use graven_net::server::{Caller, CallerLimits, ServerConfig};
 use graven_net::tls::Role;
-use tokio::task::JoinSet;
 
 use crate::fake::Cluster;
 use crate::long_path::until;
@@ -17,27 +17,20 @@ fn group(bytes: usize) -> Group {
     builder.finish(GroupHeaderSpec::default())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_caller_with_many_appends_in_flight_does_not_block_others() {
-    let cluster = Cluster::start(1).await;
-    let clients = ListenerHandle::default();
-    cluster.server("n1").serve_forwarded(&clients);
-    let faults = &cluster.nodes["n1"].0.faults;
-    // No append is answered, so all of them stay in flight.
-    faults.ignore_appends.store(true, Ordering::SeqCst);
-    let mut appends = JoinSet::new();
-    let mut append = |name: &str, group: &Group| {
-        let (clients, group) = (clients.clone(), group.clone());
-        let caller = Caller::new(name, Role::Append);
-        appends.spawn(async move { clients.append(&caller, &group).await });
-    };
-    // Exceeds the budget of all callers together.
+    let config = ServerConfig::new(([127, 0, 0, 1], 0).into());
+    let limits = CallerLimits::new(&config);
     let large = group(1 << 20);
-    (0..200).for_each(|_| append("greedy", &large));
-    until("the first appends arrive", || faults.unanswered() >= 3).await;
-    append("other", &group(10));
-    until("the append of the other caller arrives", || faults.unanswered() > 3).await;
-    assert_eq!(faults.unanswered(), 4, "one caller has more in flight than one connection may");
+    let reserve = |name| {
+        let caller = Caller::new(name, Role::Append);
+        let permit = tokio::task::unconstrained(limits.reserve_appends(&caller, [&large].into_iter())).now_or_never();
+        permit.map(|permit| permit.charges)
+    };
+
+    let held = Vec::from_iter(std::iter::from_fn(|| reserve("greedy")).take(200));
+    assert_eq!(held.len(), (config.connection_bytes >> 20) - 1, "one caller may hold as much as one connection");
+    assert!(reserve("other").is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -127,28 +127,12 @@ impl Service for NodeService {
         }
     }
 
-    fn may_append(&self, caller: &Caller) -> Result<(), Failure> {
-        access::rights::may_append(&self.context, caller)
-    }
-
-    async fn check(&self, group: &Group) -> Result<(), Rejection> {
-        self.stream_types.check(&self.context, group).await
-    }
-
-    async fn check_reach(&self, caller: &Caller, group: &Group) -> Result<(), Rejection> {
-        let checked = access::reach::check_append(&self.context, caller, group).await;
-        checked.map_err(|failure| match failure.code {
-            ErrorCode::Unavailable => Rejection::Again,
-            _ => Rejection::Failed(failure),
-        })
-    }
-
-    async fn check_quota(&self, caller: &Caller) -> Result<(), Failure> {
-        access::rights::check_disk_share(&self.context, caller).await
-    }
-
-    async fn waives_quota(&self, caller: &Caller, group: &Group) -> bool {
-        storage::space::waives_share(&self.context, caller, group).await
+    async fn admit(&self, caller: &Caller, group: &Group) -> Result<(), Rejection> {
+        match access::rights::admit_append(&self.context, caller, group).await {
+            Ok(()) => self.stream_types.check(&self.context, group).await,
+            Err(failure) if failure.code == ErrorCode::Unavailable => Err(Rejection::Again),
+            Err(failure) => Err(Rejection::Failed(failure)),
+        }
     }
 
     async fn ready(&self) {

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use graven_frame::Group;
 use graven_net::server::{Caller, ErrorCode, Failure, Request};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::locks::{LockKind, LockName};
@@ -13,12 +14,13 @@ use graven_replica::features::streams::table::Stream;
 use graven_replica::shares::{Capacity, Submitter};
 use graven_replica::workers::streams::usage::{Tally, dead_letters_beside};
 
-use super::reach::{Reach, check_stream, check_stream_id};
+use super::reach::{Reach, check_append, check_stream, check_stream_id};
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk::calls::{Waiter, with_permit};
 use crate::requests::ask::{read_index, report};
 use crate::service::append::embedded::PROGRAM;
+use crate::service::storage::space::waives_share;
 
 /// Checks whether a restricted caller may make `request`. List requests always pass, because their
 /// results are filtered later.
@@ -84,12 +86,18 @@ pub(crate) fn ranges<'a>(scope: Option<&'a Scope>, prefix: &'a str) -> Vec<&'a s
 
 /// Fails if appends are reserved for the program that embeds the nodes, and `caller` is not that
 /// program.
-pub(crate) fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
     if context.local.config.limits.direct_appends || *caller.name == *PROGRAM {
         return Ok(());
     }
     let message = "only the program in the nodes may append (limits.direct_appends is false); call it instead";
     Err(Failure::refused(ErrorCode::Forbidden, message))
+}
+
+/// Decides whether the caller may make the append `group`, on any port.
+pub(crate) async fn admit_append(context: &NodeContext, caller: &Caller, group: &Group) -> Result<(), Failure> {
+    check_append(context, caller, group).await?;
+    admit_records(context, caller, waives_share(context, caller, group)).await
 }
 
 /// Decides whether the caller may add records, by an append, a transaction or a schedule. Only

@@ -12,9 +12,7 @@ use graven_protocol::{Action, role_needed};
 use crate::context::NodeContext;
 use crate::requests::append_unit::{Unit, UnitReply};
 use crate::requests::input::{Input, PendingAppend};
-use crate::service::access::reach::check_append;
-use crate::service::access::rights::admit_records;
-use crate::service::storage::space::waives_share;
+use crate::service::access::rights::admit_append;
 
 /// Submits the appends `groups` as one [`Unit`]. The future resolves when they are in the protocol
 /// thread's queue. A caller's units enter that queue in the order in which their futures were first
@@ -71,12 +69,7 @@ struct Allowed {
 /// replica acknowledges such a retry, and refuses every other placeholder.
 async fn mark_refused(context: &NodeContext, caller: &Caller, appends: &mut [Allowed]) {
     for append in appends {
-        let group = &append.group;
-        let admitted = match check_append(context, caller, group).await {
-            Ok(()) => admit_records(context, caller, waives_share(context, caller, group)).await,
-            forbidden => forbidden,
-        };
-        if let Err(failure) = admitted {
+        if let Err(failure) = admit_append(context, caller, &append.group).await {
             append.refusal = Some(failure);
             append.group = unstorable(&append.group);
         }
