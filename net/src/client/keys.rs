@@ -9,6 +9,7 @@ use futures_core::Stream;
 use futures_core::future::BoxFuture;
 pub use graven_protocol::keys::Change;
 use graven_protocol::keys::{ApplyChanges, KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, VALUE_BYTES_MAX};
+use graven_protocol::operation::Semantics;
 use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -19,7 +20,7 @@ use super::calls::runtime::vanished;
 use super::connection::link::{Link, TransportChoice};
 use super::connection::pool::ConnectionPool;
 use super::connection::seats::Seat;
-use super::requests::send_once::{Reply, send_once};
+use super::requests::attempts::{Attempts, Reply, Target};
 use super::resume::{Open, Resume, lost};
 use super::subscription::reader::SILENCE_TIMEOUT;
 use super::{Client, Inner, RequestError};
@@ -202,10 +203,9 @@ impl Inner {
             }
 
             let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
-            let pool = self.pool.clone();
-            let attempt = move |link| change(link, head.clone(), value.clone());
-            let send = async move { send_once(&pool, TransportChoice::Quic, Budget::Short, attempt, unknown).await };
-            self.pool.request(Budget::Short, Box::pin(send)).await
+            let leader = Target::Leader(TransportChoice::Quic);
+            let attempts = Attempts::new(&self.pool, leader, Budget::Short, Semantics::AtMostOnce);
+            attempts.request(move |link| Box::pin(change(link, head.clone(), value.clone()))).await
         })
     }
 
@@ -229,11 +229,6 @@ impl Open for KeyRange {
     fn open<'a>(&'a mut self, pool: &'a ConnectionPool, link: Arc<Link>) -> BoxFuture<'a, Result<KeyList, Failure>> {
         Box::pin(async move { read_all(pool, &link, self.clone()).await })
     }
-}
-
-fn unknown(cause: &str) -> Failure {
-    let message = format!("the key may or may not have been changed, read it before you retry: {cause}");
-    Failure::unknown(ErrorCode::Unavailable, message)
 }
 
 /// Writes an encoded key request and its value, and finishes the stream.

@@ -303,7 +303,7 @@ impl Session {
             loop {
                 // A claim waits for as long as its session lives, so each request has a full
                 // timeout.
-                let asked = self.handle.inner.pool.ask_leader_on(budget, request.clone());
+                let asked = self.handle.inner.pool.ask_leader_on(budget, request);
                 match as_call(Instant::now(), asked).await {
                     Ok(Response::LockClaimed { fence }) => return Ok(fence),
                     Ok(other) => return Err(unexpected(&other)),

@@ -4,14 +4,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_core::future::BoxFuture;
 use graven_protocol::call::{CALL_BYTES_MAX, CallReply};
 use graven_protocol::operation::{Operation, Semantics};
 use graven_protocol::receipts::{IssueReceipt, Receipt};
-use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind, operation};
-use tokio::time::Instant;
+use graven_protocol::{ErrorCode, Failure, StreamKind, operation};
 
-use super::send_once::{Reply, send_once};
+use super::attempts::{Answering, Attempts, Exchange, Reply, Target};
 use crate::client::calls::Budget;
 use crate::client::connection::link::{Link, TransportChoice};
 use crate::client::{Ack, Client, Inner, RequestError};
@@ -88,13 +86,9 @@ impl Client {
             return Err(Failure::refused(ErrorCode::TooLarge, message).into());
         }
 
-        let unknown = |cause: &str| {
-            Failure::unknown(ErrorCode::Unavailable, format!("the call may or may not have taken effect: {cause}"))
-        };
-        let pool = self.inner.pool.clone();
-        let attempt = move |link| exchange(link, StreamKind::Call, request.clone());
-        let send = async move { send_once(&pool, TransportChoice::Quic, Budget::Program, attempt, unknown).await };
-        Ok(self.inner.pool.request(Budget::Program, Box::pin(send)).await?)
+        let leader = Target::Leader(TransportChoice::Quic);
+        let attempts = Attempts::new(&self.inner.pool, leader, Budget::Program, Semantics::AtMostOnce);
+        Ok(attempts.request(move |link| exchange(link, StreamKind::Call, request.clone())).await?)
     }
 }
 
@@ -109,50 +103,14 @@ impl Inner {
         operation::decode_reply::<O>(&self.run_sealed(budget, operation::seal(request)?, O::SEMANTICS).await?)
     }
 
-    fn run_sealed(
-        &self,
-        budget: Budget,
-        envelope: Bytes,
-        semantics: Semantics,
-    ) -> BoxFuture<'_, Result<Bytes, Failure>> {
-        let pool = self.pool.clone();
-        let send = async move {
-            let deadline = pool.deadline();
-            let attempt = |link| exchange(link, StreamKind::Operation, envelope.clone());
-            let unknown = |cause: &str| {
-                Failure::unknown(
-                    ErrorCode::Unavailable,
-                    format!("the request may or may not have taken effect: {cause}"),
-                )
-            };
-
-            let mut outcome = Outcome::Refused;
-            loop {
-                let failure =
-                    match send_once(&pool, TransportChoice::of_operation(&envelope), budget, attempt, unknown).await {
-                        Ok(reply) => return Ok(reply),
-                        Err(failure) => failure,
-                    };
-
-                if failure.outcome == Outcome::Unknown && semantics != Semantics::Read {
-                    outcome = Outcome::Unknown;
-                }
-                let is_lost = (failure.code, failure.outcome) == (ErrorCode::Unavailable, Outcome::Unknown);
-                if !is_lost || semantics == Semantics::AtMostOnce || Instant::now() >= deadline {
-                    return Err(Failure { outcome, ..failure });
-                }
-                pool.pause().await;
-            }
-        };
-        self.pool.request(budget, Box::pin(send))
+    fn run_sealed(&self, budget: Budget, envelope: Bytes, semantics: Semantics) -> Answering<Bytes> {
+        let leader = Target::Leader(TransportChoice::of_operation(&envelope));
+        let attempts = Attempts::new(&self.pool, leader, budget, semantics);
+        attempts.request(move |link| exchange(link, StreamKind::Operation, envelope.clone()))
     }
 }
 
-fn exchange(
-    link: Arc<Link>,
-    kind: StreamKind,
-    request: Bytes,
-) -> BoxFuture<'static, Result<Reply<Bytes>, ExchangeError>> {
+fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> Exchange<Bytes> {
     Box::pin(async move {
         let reply = match link.tcp() {
             Some(tcp) => replies::decode(tcp.ask(Kind::Operation, request).await?)?,

@@ -1,88 +1,15 @@
 //! Retries of requests: the pause between attempts, when to give up, and the error that says why.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_core::future::BoxFuture;
-use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
+use graven_protocol::{ErrorCode, Failure};
 use tokio::time::Instant;
 
-use crate::client::calls::Budget;
 use crate::client::connection::link::TransportChoice;
 use crate::client::connection::pool::{ConnectionPool, client_closed};
 use crate::lock::lock;
 
 impl ConnectionPool {
-    /// Sends a request to the leader, with retries across leader changes, until it is answered or
-    /// the timeout has passed. Only for idempotent requests.
-    pub(crate) fn ask_leader<'a>(
-        self: &'a Arc<Self>,
-        request: &'a Request,
-    ) -> BoxFuture<'a, Result<Response, Failure>> {
-        let is_urgent =
-            matches!(request, Request::RenewLeases { .. } | Request::ReleaseLock { .. } | Request::OpenSession);
-        self.ask_leader_on(if is_urgent { Budget::Urgent } else { Budget::Short }, request.clone())
-    }
-
-    /// Like [`ConnectionPool::ask_leader`], on the given `budget`.
-    pub(crate) fn ask_leader_on(
-        self: &Arc<Self>,
-        budget: Budget,
-        request: Request,
-    ) -> BoxFuture<'_, Result<Response, Failure>> {
-        let pool = self.clone();
-        self.request(budget, Box::pin(async move { pool.retry_at_leader(budget, &request).await }))
-    }
-
-    async fn retry_at_leader(self: &Arc<Self>, budget: Budget, request: &Request) -> Result<Response, Failure> {
-        let deadline = self.deadline();
-        // Whether a node received the request without answering, which makes the outcome
-        // unknown.
-        let mut asked = false;
-        let with_outcome = |failure: Failure, asked| Failure {
-            outcome: if asked { Outcome::Unknown } else { failure.outcome },
-            ..failure
-        };
-        let mut last_failure = None;
-
-        loop {
-            if let Some(failure) = self.fatal_leader_failure() {
-                return Err(with_outcome(failure, asked));
-            }
-
-            let asked_before = asked;
-            let attempt = async {
-                let seat = self.leader_seat(TransportChoice::of_request(request), budget).await.ok()?;
-                asked = true;
-                tokio::select! {
-                    response = seat.link.unary(request) => response.ok(),
-                    () = self.superseded_while_silent(&seat.link) => None,
-                }
-            };
-            let answer = tokio::time::timeout_at(deadline, attempt).await;
-            if let Ok(Some(Response::NotLeader(_) | Response::Failed(_))) = &answer {
-                asked = asked_before;
-            }
-
-            match answer {
-                Ok(Some(Response::NotLeader(view))) => self.merge_view(&view),
-                // `unavailable` is temporary, so the request is retried.
-                Ok(Some(Response::Failed(failure))) if failure.code == ErrorCode::Unavailable => {
-                    asked |= failure.outcome == Outcome::Unknown;
-                    last_failure = Some(failure)
-                }
-                Ok(Some(Response::Failed(failure))) => return Err(with_outcome(failure, asked)),
-                Ok(Some(response)) => return Ok(response),
-                Ok(None) | Err(_) => {}
-            }
-
-            if Instant::now() >= deadline {
-                return Err(last_failure.map_or_else(|| self.timed_out(asked), |failure| with_outcome(failure, asked)));
-            }
-            self.pause().await;
-        }
-    }
-
     /// The delay between retries: 20 to 50 ms, cut short if the leader changes.
     pub(crate) async fn pause(&self) {
         let leader = self.view.borrow().leader.clone();

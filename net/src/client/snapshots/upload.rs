@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use graven_protocol::operation::Semantics;
 use graven_protocol::snapshots::{
     BodyDigest, CHUNK_BYTES, PutAnswer, PutRequest, SnapshotInfo, chunk_head, end_block, message_block,
 };
@@ -14,7 +15,10 @@ use tokio::time::Instant;
 
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::client::Inner;
-use crate::client::connection::link::{Link, LinkError};
+use crate::client::calls::Budget;
+use crate::client::connection::link::{Link, LinkError, TransportChoice};
+use crate::client::connection::pool::ConnectionPool;
+use crate::client::requests::attempts::{Attempts, Exchange, Reply, Target};
 use crate::framing::chunk_writer::{split, stalled};
 use crate::framing::error::ExchangeError;
 
@@ -29,47 +33,27 @@ impl Upload {
     pub(super) async fn accepted(inner: &Arc<Inner>, request: &PutRequest) -> Result<Upload, Failure> {
         let pool = &inner.pool;
         let message = message_block(&encode(request)?);
-        let deadline = Instant::now() + pool.timeout;
-        let mut last_failure = None;
+        let offer = |link| -> Exchange<Upload> {
+            let offering = Upload::offer(pool.clone(), link, message.clone());
+            Box::pin(async { Ok(offering.await.unwrap_or_else(Reply::Failed)) })
+        };
 
-        loop {
-            if let Some(failure) = pool.fatal_leader_failure() {
-                return Err(failure);
-            }
+        // An offer changes nothing before the snapshot follows.
+        let leader = Target::Leader(TransportChoice::Quic);
+        Attempts::new(pool, leader, Budget::Urgent, Semantics::Read).retry(&offer).await
+    }
 
-            let attempt = async {
-                let link = pool.leader_link().await.map_err(|failure| unavailable(failure.message))?;
-                let link = tokio::select! {
-                    biased;
-                    () = std::future::ready(()), if link.is_forwarded => link,
-                    link = pool.dedicated_link(&link) => link.map_err(|failure| unavailable(failure.message))?,
-                    () = pool.superseded(&link) => return Err(unavailable("another node leads now")),
-                };
+    async fn offer(pool: Arc<ConnectionPool>, mut link: Arc<Link>, message: Bytes) -> Result<Reply<Upload>, Failure> {
+        if !link.is_forwarded {
+            link = pool.dedicated_link(&link).await.map_err(|failure| unavailable(failure.message))?;
+        }
 
-                let (send, mut incoming) = open(link.clone(), StreamKind::PutSnapshot, &message).await?;
-                let answer = tokio::select! {
-                    answer = incoming.message::<PutAnswer>() => answer.map_err(|lost| unavailable(lost.to_string()))?,
-                    () = pool.superseded_while_silent(&link) => return Err(unavailable("another node leads now")),
-                };
-                Ok((Upload { send, incoming }, answer))
-            };
-
-            match tokio::time::timeout_at(deadline, attempt).await {
-                Ok(Ok((upload, PutAnswer::Go))) => return Ok(upload),
-                Ok(Ok((_, PutAnswer::NotLeader(view)))) => pool.merge_view(&view),
-                Ok(Ok((_, PutAnswer::Failed(failure)))) if failure.code == ErrorCode::Unavailable => {
-                    last_failure = Some(failure);
-                }
-                Ok(Ok((_, PutAnswer::Failed(failure)))) => return Err(failure),
-                Ok(Ok(_)) => last_failure = Some(unavailable("the leader answered before the snapshot was sent")),
-                Ok(Err(failure)) => last_failure = Some(failure),
-                Err(_) => {}
-            }
-
-            if Instant::now() >= deadline {
-                return Err(last_failure.unwrap_or_else(|| pool.timed_out(false)));
-            }
-            pool.pause().await;
+        let (send, mut incoming) = open(link, StreamKind::PutSnapshot, &message).await?;
+        match incoming.message().await.map_err(|lost| unavailable(lost.to_string()))? {
+            PutAnswer::Go => Ok(Reply::Done(Upload { send, incoming })),
+            PutAnswer::NotLeader(view) => Ok(Reply::NotLeader(view)),
+            PutAnswer::Failed(failure) => Err(failure),
+            _ => Err(unavailable("the leader answered before the snapshot was sent")),
         }
     }
 
