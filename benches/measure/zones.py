@@ -6,8 +6,7 @@ in memory, and `slow_syncs.c` delays each sync, for both systems.
 - The curve: appends arrive at random times. Latency counts from the planned moment, so a stall
   also counts against the appends that it held back.
 - Bulk: a load is one client with 4 MB in flight, and a light client appends ten times a second.
-  Faster processors speed up the load with a fast disk but not the one with slow syncs, so their
-  quotient can fall below 0.5.
+  The loads that compare disks and MTUs have 16 MB in flight, so that the windows limit them.
 - Pauses: one node's disk completes no sync for 200 ms of each second. graven also takes appends to
   a stream with one reader, which uses the Rust client and starts at the leader. The reader's
   latency counts from the call of the append. With two processors, the nodes have no sender threads.
@@ -77,6 +76,7 @@ EMULATOR_NICENESS = -15
 ONE_CALLER = "--clients 1 --connections 1 --in-flight 1 --batch 1"
 STEADY = "--clients 16 --connections 4 --in-flight 256 --batch 1 --rate"
 BULK = "--clients 1 --connections 1 --in-flight 64 --size 1000 --batch 64"
+DEEP_BULK = "--clients 1 --connections 1 --in-flight 256 --size 1000 --batch 64"
 
 RATIOS = [
     Ratio("p50 at 500 appends/s, to a lone caller's", "graven 500 p50", "near caller"),
@@ -324,8 +324,8 @@ def measure_bulk(bench: Bench, figures: Figures) -> None:
 
     for name, sync_ms, mtu in (("fast disk", 0, None), ("slow disk", SLOW_SYNC_MS, None), ("small mtu", 0, 1500)):
         with figures.attempt(name), one_host(bench, sync_ms, mtu) as nodes:
-            nodes.run(BULK)
-            figures.add(name, nodes.run(BULK)[0]["mb_per_second"])
+            nodes.run(DEEP_BULK)
+            figures.add(name, nodes.run(DEEP_BULK)[0]["mb_per_second"])
 
 
 def measure(bench: Bench, peers: Peers, figures: Figures) -> None:

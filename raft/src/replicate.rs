@@ -104,6 +104,15 @@ impl Core {
         }
     }
 
+    /// Changes [`crate::Config::window_bytes`], the least flow-control window of each follower.
+    /// Slow disks need a larger one for the same rate.
+    pub fn set_min_window(&mut self, bytes: u64) {
+        self.config.window_bytes = bytes.max(1);
+        for follower in &mut self.progress {
+            follower.window_bytes = follower.path_bytes.max(self.config.window_bytes);
+        }
+    }
+
     /// Offers the checkpoint that ends with `base` to a follower that needs deleted entries
     /// ([`Output::SnapshotNeeded`]).
     ///

@@ -20,7 +20,7 @@ impl Replica {
     /// Proposes entries for queued requests, if this node leads and the pipeline has room.
     /// Returns whether any entry was proposed.
     pub(crate) fn propose_waiting(&mut self, now: Now) -> bool {
-        self.proposals.pipeline.advance(now.tick, self.ctx.committed);
+        self.advance_pipeline(now);
         self.refuse_without_room(now);
         if self.ctx.leads()
             && self.ctx.no_room() == Some(Rejection::DiskFull)
@@ -56,6 +56,16 @@ impl Replica {
             self.drain_core(now);
         }
         proposed > 0
+    }
+
+    /// Lets the pipeline adapt its window, and gives the followers windows that hold it.
+    fn advance_pipeline(&mut self, now: Now) {
+        let pipeline = &mut self.proposals.pipeline;
+        pipeline.set_disk_room(self.ctx.space.pressure().room);
+        pipeline.advance(now.tick, self.ctx.committed);
+
+        let wide_bytes = pipeline.wide_window_bytes().unwrap_or(0) as u64;
+        self.ctx.core.set_min_window(self.ctx.config.raft.window_bytes.max(wide_bytes));
     }
 
     fn refuse_without_room(&mut self, now: Now) {

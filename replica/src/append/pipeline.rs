@@ -11,7 +11,8 @@
 //!    least doubles the bytes in flight, so there are few such entries.
 //! 2. **Window.** The bytes in flight are limited to what the cluster commits in two commit times.
 //!    Fewer would leave links and disks idle. More would only queue, and delay the next append of
-//!    every other client.
+//!    every other client. The window exceeds [`NARROW_BYTES_MAX`] only to cover slow syncs, and
+//!    only while all disks have plenty of room.
 //!
 //! Measurements: `docs/decisions/replication.md`.
 
@@ -37,6 +38,8 @@ pub(crate) struct Pipeline {
     /// The transport's window, in bytes, for the follower whose acknowledgement completes the
     /// quorum. It is a lower bound of the pipeline's window.
     path_bytes: usize,
+    /// The bytes that are left for new data on the running node that has the fewest.
+    disk_room: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -53,6 +56,10 @@ impl Pipeline {
     /// round trip on, before any commit was measured.
     pub(crate) fn set_path_bytes(&mut self, path_bytes: u64) {
         self.path_bytes = usize::try_from(path_bytes).unwrap_or(usize::MAX);
+    }
+
+    pub(crate) fn set_disk_room(&mut self, bytes: u64) {
+        self.disk_room = bytes;
     }
 
     /// Records that the entry at `index`, of `bytes` bytes, was proposed.
@@ -93,11 +100,22 @@ impl Pipeline {
 
     /// The number of bytes in flight at which the leader stops proposing.
     pub(crate) fn window_bytes(&self) -> usize {
-        self.measured_bytes.max(self.path_bytes).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
+        self.measured_bytes.max(self.path_bytes).clamp(WINDOW_BYTES_MIN, self.max_bytes())
+    }
+
+    /// The window, if it exceeds what the tail and each follower may always hold.
+    pub(crate) fn wide_window_bytes(&self) -> Option<usize> {
+        Some(self.window_bytes()).filter(|bytes| *bytes > NARROW_BYTES_MAX)
     }
 
     pub(crate) fn has_room(&self) -> bool {
         self.bytes < self.window_bytes()
+    }
+
+    fn max_bytes(&self) -> usize {
+        // On a long or slow path, further bytes would only queue.
+        let is_path_short = self.path_bytes < NARROW_BYTES_MAX / 2 && self.commit_us < Some(WIDE_COMMIT_MAX_US);
+        if is_path_short && self.disk_room >= WIDE_ROOM_BYTES { WIDE_BYTES_MAX } else { NARROW_BYTES_MAX }
     }
 
     fn note_commit_time(&mut self, took_us: u64) {
@@ -110,7 +128,9 @@ impl Pipeline {
         let target_us = (2 * self.commit_us.unwrap_or(0)).max(WINDOW_MIN_US);
         let committed_bytes = (entry.bytes_ahead + entry.bytes) as u64;
         let covering_bytes = committed_bytes.saturating_mul(target_us) / took_us.max(1);
-        let covering_bytes = covering_bytes.min(WINDOW_BYTES_MAX as u64) as usize;
+        // A few quick bytes do not show that the cluster needs a wide window.
+        let proven_bytes = (2 * committed_bytes).clamp(NARROW_BYTES_MAX as u64, WIDE_BYTES_MAX as u64);
+        let covering_bytes = covering_bytes.min(proven_bytes) as usize;
 
         if took_us <= target_us {
             // Never shrink the window here: the rate may be low only because the clients had no
@@ -145,9 +165,16 @@ const SPACING_MIN_US: u64 = 1_000;
 const WINDOW_MIN_US: u64 = 10_000;
 /// Minimum size of the window: one full entry.
 const WINDOW_BYTES_MIN: usize = 256 << 10;
-/// Maximum size of the window. A larger window would need more memory and more reserved disk space,
-/// because a trim entry must still fit on a full disk after the bytes in flight.
-pub(super) const WINDOW_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of the window if a disk is short of room. A trim entry must still fit on a full disk
+/// after the bytes in flight.
+pub(super) const NARROW_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of the window, which bounds memory. It covers 500 MB/s with syncs of 10 ms. With a
+/// last append of [`NARROW_BYTES_MAX`], the bytes in flight are those of one largest append.
+const WIDE_BYTES_MAX: usize = 12 << 20;
+/// The room that every disk needs for a wide window.
+const WIDE_ROOM_BYTES: u64 = 1 << 30;
+/// The longest commit time with a wide window, which bounds the wait of a light client.
+const WIDE_COMMIT_MAX_US: u64 = 50_000;
 
 #[cfg(test)]
 mod tests {
@@ -217,7 +244,7 @@ mod tests {
 
     #[test]
     fn the_window_keeps_its_bound() {
-        assert_eq!(Saturated::default().run(1000, 100_000), WINDOW_BYTES_MAX);
+        assert_eq!(Saturated::default().run(1000, 100_000), NARROW_BYTES_MAX);
     }
 
     #[test]
@@ -235,5 +262,21 @@ mod tests {
             pipeline.advance(leader.now, index);
         }
         assert_eq!(pipeline.window_bytes(), window);
+    }
+
+    #[test]
+    fn the_window_is_wide_only_for_slow_syncs_on_roomy_disks() {
+        let window = |disk_room, path_bytes, delay_us| {
+            let mut leader = Saturated::default();
+            leader.pipeline.set_disk_room(disk_room);
+            leader.pipeline.set_path_bytes(path_bytes);
+            leader.run(400, delay_us)
+        };
+
+        assert_eq!(window(WIDE_ROOM_BYTES, 0, 20_000), WIDE_BYTES_MAX);
+        assert_eq!(window(WIDE_ROOM_BYTES - 1, 0, 20_000), NARROW_BYTES_MAX);
+        assert_eq!(window(WIDE_ROOM_BYTES, 4 << 20, 20_000), NARROW_BYTES_MAX);
+        assert_eq!(window(WIDE_ROOM_BYTES, 0, 100_000), NARROW_BYTES_MAX);
+        assert!(window(WIDE_ROOM_BYTES, 0, 500) <= NARROW_BYTES_MAX);
     }
 }

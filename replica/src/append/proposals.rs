@@ -10,7 +10,7 @@ use graven_raft::Tick;
 use super::draft::{Added, AppendTables, EntryDraft};
 use super::fair_queue::FairQueue;
 use super::key_shares::KeyShares;
-use super::pipeline::{Pipeline, WINDOW_BYTES_MAX};
+use super::pipeline::{NARROW_BYTES_MAX, Pipeline};
 use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, RequestId};
@@ -19,9 +19,9 @@ use crate::features::list::OwnEntry;
 /// Size limit of an entry that batches several appends. It equals the size of one message to a
 /// follower, so that the follower can sync one entry while the next ones arrive.
 const FRAME_BYTES: usize = 256 << 10;
-/// An append larger than [`WINDOW_BYTES_MAX`] is proposed only while fewer than this many bytes are
+/// An append larger than [`NARROW_BYTES_MAX`] is proposed only while fewer than this many bytes are
 /// uncommitted. A disk that does not report itself full has room for one such append, but not for
-/// another `WINDOW_BYTES_MAX` of uncommitted entries as well.
+/// a window of uncommitted entries as well.
 const TAIL_BEFORE_LARGE_BYTES: usize = 64 << 10;
 
 /// A request that may become part of a log entry.
@@ -105,8 +105,9 @@ impl ProposalQueue {
         // The tail has all entries that are uncommitted or not synced here. Its limit bounds the
         // memory and the disk jobs of a leader whose disk pauses. Before a very large append, the
         // tail must be almost empty, so that both fit on the disk.
-        let is_next_large = self.queue.ahead().is_some_and(|next| next.bytes > WINDOW_BYTES_MAX);
-        let tail_max = if is_next_large { proposed + TAIL_BEFORE_LARGE_BYTES } else { WINDOW_BYTES_MAX };
+        let is_next_large = self.queue.ahead().is_some_and(|next| next.bytes > NARROW_BYTES_MAX);
+        let usual_max = self.pipeline.wide_window_bytes().unwrap_or(NARROW_BYTES_MAX);
+        let tail_max = if is_next_large { proposed + TAIL_BEFORE_LARGE_BYTES } else { usual_max };
 
         ctx.leads() && ctx.core.free_disks_keep_up() && self.pipeline.has_room() && ctx.log.tail_bytes() < tail_max
     }

@@ -291,6 +291,21 @@ mod slow {
     }
 
     #[test]
+    fn the_window_widens_for_slow_disks_on_fast_links() {
+        const FAST_MEGABITS: u64 = 2000;
+        for_seeds(1, |seed| {
+            let site = Site { sync_us: 15_000, ..FAST_DISKS };
+            let mut zones = Zones::start(seed, site)?;
+            let links = Links::equal(zones.cluster.rng.fork(), NODES, site.round_trip_us, FAST_MEGABITS);
+            zones.cluster.network.links = Some(links);
+
+            let appends = zones.measure(&[Load { pace: Pace::InFlight(192), ..BULK }], BULK_US)?[0].count();
+            let megabits = appends * 64_000.0 * 8.0 / BULK_US as f64;
+            at_least("the load, to the link", megabits / FAST_MEGABITS as f64, 0.8)
+        });
+    }
+
+    #[test]
     fn no_append_waits_for_a_single_paused_disk() {
         // These loads make about a thousand entries during the pause, and 3 MB.
         let large = Load { operation: Operation::Append { bytes: 6_000 }, ..STEADY };
