@@ -7,9 +7,9 @@ pub const FEATURE_LEVEL: u32 = 16;
 /// stored level is lower raises it at its first election.
 pub const MIN_LEVEL: u32 = 15;
 
-/// The lowest feature level at which a trim stores the time of the last record that it deletes, and
-/// at which checkpoints list the recently dropped streams. Both tell whether a reader has lost
-/// records.
+/// The lowest feature level at which a trim stores the time of the last record that it deletes, at
+/// which checkpoints list the recently dropped streams, and at which the ids of a topic's events
+/// name that topic. All three tell whether a reader has lost records.
 pub const LOSSES_LEVEL: u32 = 16;
 
 /// The levels below [`MIN_LEVEL`] that still decide what stored data means.

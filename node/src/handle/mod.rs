@@ -270,6 +270,11 @@ impl NodeHandle {
         }))
     }
 
+    /// The cluster's feature level, as this node knows it.
+    pub fn feature_level(&self) -> BoxFuture<'_, Result<u32, Failure>> {
+        Box::pin(ask::inspect(&self.context.log, |replica| replica.feature_level()))
+    }
+
     /// The log's current [history](graven_replica::histories).
     pub fn history(&self) -> u64 {
         *self.context.log.history.borrow()

@@ -155,6 +155,24 @@ fn a_follower_that_had_no_record_yet_does_not_lose_its_place() {
     }
 }
 
+#[test]
+fn a_follower_of_a_dropped_topic_cannot_resume_in_its_successor() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    let url = dev.url(1, "/v1/log?live=sse&topic=t&until=100");
+    dev.run(&["stream", "create", "t"]).expect(0);
+    let last = format!("last-event-id: {}", id_without_data(&Follower::start(&[&url])));
+
+    dev.run_with(&["append", "--topic", "t"], b"unread").expect(0);
+    assert_eq!(Follower::start(&[&url, "-H", &last]).event().expect("an event arrives").1["text"], "unread");
+
+    dev.run(&["stream", "drop", "t"]).expect(0);
+    dev.run(&["stream", "create", "t"]).expect(0);
+    curl(&[&url, "-H", &last]).expect(410);
+}
+
 /// After any status but 200, an `EventSource` gives up for good, although a leader may be back
 /// within a second.
 #[test]

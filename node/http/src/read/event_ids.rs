@@ -5,7 +5,8 @@
 //!
 //! `OFFSET@STREAM[@HISTORY[@TOMBSTONES[@FROM@DIGEST]]]`
 //!
-//! `STREAM` is 0 in the log, a topic or a prefix. The parts after `HISTORY` are the [`Baseline`].
+//! `STREAM` is the id of the stream or topic, and 0 in the log or a prefix. The parts after
+//! `HISTORY` are the [`Baseline`].
 
 use super::positions::Position;
 

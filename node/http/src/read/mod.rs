@@ -96,7 +96,8 @@ impl Range {
         let last = if is_live { events::last_id(parts, &mut query) } else { None };
         query.finish()?;
 
-        let suits = |id: &EventId| source.is_stream() || !matches!(id, EventId::Full(Position { stream: 1.., .. }, _));
+        let has_id = source.is_stream() || matches!(source, Source::Topic(..));
+        let suits = |id: &EventId| has_id || !matches!(id, EventId::Full(Position { stream: 1.., .. }, _));
         let wrong = || HttpError::usage("Last-Event-ID is not an offset");
         let resumed = last.map(|last| EventId::parse(&last).filter(suits).ok_or_else(wrong)).transpose()?;
 
@@ -341,7 +342,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     }
     let warning = range.check_offsets(by).await?;
 
-    let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
+    let id = if range.is_live { positions::id_in_positions(node, &source).await? } else { 0 };
+    let position = Position::new(node, id, from);
     let (kind, body) = if is_empty {
         (LINES, full(""))
     } else if range.is_live {

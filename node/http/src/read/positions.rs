@@ -10,7 +10,9 @@
 
 use graven_net::server::{ErrorCode, Failure, Start, SubscribeRequest};
 use graven_node::handle::{Admitted, IssuedPosition, NodeHandle, ReadPosition};
+use graven_protocol::levels::LOSSES_LEVEL;
 use graven_protocol::positions::ReadSource;
+use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_replica::StreamOffset;
 use hyper::StatusCode;
@@ -22,7 +24,7 @@ use crate::errors::HttpError;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) next: u64,
-    /// The stream's id; 0 if the position names no stream.
+    /// The id of the stream or topic; 0 if the position names none.
     pub(crate) stream: u64,
     /// The id of the log's history when the position was issued. Each restore begins a new history;
     /// the id is 0 if the log was never restored.
@@ -73,9 +75,20 @@ impl Position {
         }
     }
 
-    /// Fails if a restore has lost the record before this log offset. `source` is the log, a topic
-    /// or a prefix.
-    pub(crate) async fn check_in_log(self, by: &Admitted, source: &ReadSource) -> Result<(), Failure> {
+    /// Fails if this log offset is not valid in `source`, which is the log, a topic or a prefix.
+    pub(crate) async fn check_in_log(self, by: &Admitted, source: &ReadSource) -> Result<(), HttpError> {
+        self.check_history(by, source).await?;
+        match source {
+            ReadSource::Set(StreamSet::Topic { name, id, .. }) if ![0, *id].contains(&self.stream) => {
+                let message = format!("the position is of a dropped topic named {name:?}; read from the beginning");
+                Err(HttpError::from(Failure::refused(ErrorCode::NotFound, message)).status(StatusCode::GONE))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if a restore has lost the record before this log offset.
+    async fn check_history(self, by: &Admitted, source: &ReadSource) -> Result<(), Failure> {
         if self.history == by.node.history() {
             return Ok(());
         }
@@ -85,6 +98,16 @@ impl Position {
         let shared_end = by.read(source, ReadPosition::At(restored), &request).await?.from;
         if self.next <= shared_end { Ok(()) } else { Err(lost_by_restore()) }
     }
+}
+
+/// The id by which the positions of a live read name `source`; 0 if they name none.
+pub(crate) async fn id_in_positions(node: &NodeHandle, source: &ReadSource) -> Result<u64, Failure> {
+    Ok(match source {
+        ReadSource::Stream(id) => *id,
+        // Below this level, the reader may reconnect to a node that refuses the id of a topic.
+        ReadSource::Set(StreamSet::Topic { id, .. }) if node.feature_level().await? >= LOSSES_LEVEL => *id,
+        ReadSource::Log | ReadSource::Set(_) => 0,
+    })
 }
 
 /// The error for a reader whose last record is not in the log's present history.
