@@ -1,7 +1,8 @@
-"""graven beside ultima_cluster and Aeron Cluster, which publish the highest rates with syncs.
+"""graven beside two fast logs that sync: ultima_cluster and Aeron Cluster.
 
 Each system has three processes on loopback, and machines that do nothing. Only one cluster runs at
 a time. A load keeps 1, 64 or 1,024 records in flight, from the leader's process or from a fourth.
+Each peer does that from one thread. graven does it from one task, and with a task for each record.
 
 The peers' threads poll, so each peer runs twice: with idle threads that yield, and with ones that
 nap. Its rate is the higher of the two, and its processor time the lower.
@@ -33,7 +34,12 @@ ROUNDS = 5
 LOADS = [Load(in_flight, size) for in_flight, size in product((1, 64, 1024), (64, 256))]
 CLUSTERS: list[type[Cluster]] = [Embedded, Daemons, Ultima, ServedUltima, Aeron]
 PEER_NAMES = {"ultima": "ultima_cluster", "aeron": "Aeron Cluster"}
-OWN_VARIANTS = {"`submit`": Embedded.variants[0], "daemons": Daemons.variants[0]}
+OWN_VARIANTS = {
+    "daemons, one `Appender`": Daemons.variants[1],
+    "daemons, `append` in tasks": Daemons.variants[0],
+    "`submit` in one task": Embedded.variants[1],
+    "`submit` in tasks": Embedded.variants[0],
+}
 
 
 class UnsyncedUltima(Ultima):
@@ -82,7 +88,7 @@ def measure_cluster(bench: Bench, peers: Peers, figures: Figures, kind: type[Clu
             cluster.run(variant, LOADS[-1], bench.size(300, 100))
 
             for load in LOADS:
-                cluster.warm_up(variant, load)
+                cluster.run(variant, load, 100)
                 for figure, value in asdict(cluster.run(variant, load, bench.size(1000, 200))).items():
                     figures.add(name_of(variant, load, figure), value)
 

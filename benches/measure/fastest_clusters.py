@@ -12,9 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from bench import PATIENCE_S, Bench, Command, Process, checked, free_ports, output
+from bench import PATIENCE_S, Bench, Command, Process, free_ports, output
 from figures import Failed
 from peers import Peers
 
@@ -22,8 +21,6 @@ from peers import Peers
 INSIDE, NETWORK = "inside", "network"
 # The microseconds for which a peer's idle threads sleep, to which Linux adds about 50.
 IDLE_MODES = {"yielding": 0, "napping": 50}
-# A session has at most this many appends in flight.
-SESSION_WINDOW = 256
 JAVA_OPTIONS = [
     "-Xms256m",
     "-Xmx256m",
@@ -105,9 +102,6 @@ class Cluster(ABC):
     @abstractmethod
     def run(self, variant: Variant, load: Load, milliseconds: int) -> Result: ...
 
-    def warm_up(self, variant: Variant, load: Load) -> None:
-        self.run(variant, load, 100)
-
     def spawn(self, command: Command, **environment: str) -> Process:
         self.processes.append(Process(command, self.running, environment))
         return self.processes[-1]
@@ -128,15 +122,22 @@ class Cluster(ABC):
 
 
 class Graven(Cluster):
+    """The first variant has a task for each record, and the second has one task that keeps the window."""
+
+    source: Process
+
     def init(self) -> Path:
         addresses = [f"--node=n{node}=127.0.0.1:{self.port + 10 * (node - 1)}" for node in (1, 2, 3)]
         segments = f"--set=wal.segment_bytes={self.bench.segment_mib()}M"
         output([self.bench.program("graven"), "init", "--dir", self.home / "nodes", segments, *addresses])
         return self.home / "nodes"
 
+    def run(self, variant: Variant, load: Load, milliseconds: int) -> Result:
+        return self.timed(self.source, f"timed {variant.mode} {load.in_flight} {load.size} {milliseconds}")
+
 
 class Embedded(Graven):
-    variants = (Variant(INSIDE, "graven", "submit"),)
+    variants = (Variant(INSIDE, "graven", "submit"), Variant(INSIDE, "graven", "submit_window"))
 
     def start(self) -> None:
         nodes = self.init()
@@ -144,49 +145,23 @@ class Embedded(Graven):
             self.spawn([self.bench.program("embedded"), "graven", nodes, str(node), str(self.port)])
 
     def select(self, variant: Variant) -> None:
-        self.leader = self.nodes()[0]
-
-    def run(self, variant: Variant, load: Load, milliseconds: int) -> Result:
-        return self.timed(self.leader, f"timed {variant.mode} {load.in_flight} {load.size} {milliseconds}")
+        self.source = self.nodes()[0]
 
 
 class Daemons(Graven):
-    """Up to a session's window, one caller pipelines its appends. Beyond it, tasks share a client."""
-
-    variants = (Variant(NETWORK, "graven", "append"),)
+    variants = (Variant(NETWORK, "graven", "append"), Variant(NETWORK, "graven", "appender"))
 
     def start(self) -> None:
         nodes = self.init()
         for node in (1, 2, 3):
             self.spawn([self.bench.program("graven"), "start", "-q", "--config", nodes / f"n{node}/graven.toml"])
 
-        self.command: Command = [self.bench.program("graven"), "--client", nodes / "client.toml", "--timeout", "60s"]
-        status = [*self.command, "status"]
+        status: Command = [self.bench.program("graven"), "--client", nodes / "client.toml", "status"]
         wait_until(lambda: subprocess.run(status, capture_output=True, check=False).returncode == 0, "a leader")
 
     def select(self, variant: Variant) -> None:
         if len(self.processes) == 3:
-            self.spawn([self.bench.program("embedded"), "client", self.home / "nodes"])
-
-    def warm_up(self, variant: Variant, load: Load) -> None:
-        # `graven bench append` warms up by itself.
-        if load.in_flight > SESSION_WINDOW:
-            super().warm_up(variant, load)
-
-    def run(self, variant: Variant, load: Load, milliseconds: int) -> Result:
-        if load.in_flight > SESSION_WINDOW:
-            return self.timed(self.processes[3], f"timed append {load.in_flight} {load.size} {milliseconds}")
-
-        pipelined = f"--clients 1 --connections 1 --in-flight {load.in_flight} --batch 1 --size {load.size}"
-        arguments = f"bench append --live -q --json {pipelined} --seconds {max(milliseconds // 1000, 1)}"
-        found = checked(output([*self.command, *arguments.split()]))
-        return Result(found["records_per_second"], found["p50_us"], found["p99_us"], cpu_us_of(found))
-
-
-def cpu_us_of(found: Any) -> float:
-    """The processor time for a record in the JSON of `graven bench append`."""
-    nodes = sum(node["cpu_seconds_per_million_records"] for node in found["nodes"])
-    return float(nodes + found["clients_cpu_seconds_per_million_records"])
+            self.source = self.spawn([self.bench.program("embedded"), "client", self.home / "nodes"])
 
 
 class Peer(Cluster):

@@ -7,14 +7,18 @@
 //! - `leads`: `true` or `false`;
 //! - `CALL CALLERS BYTES MILLISECONDS`: the records per second of callers that each wait for one
 //!   call at a time. A node's `CALL` is `propose`, `submit` or `submit_batch`, and a client's is
-//!   `append`;
+//!   `append`. With `submit_window` at a node, or `appender` at a client, one task keeps `CALLERS`
+//!   records in flight instead;
 //! - `timed CALL CALLERS BYTES MILLISECONDS`: the same as JSON, with the latencies of calls.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt as _, TryFutureExt as _};
 use graven::config::NodeConfig;
 use graven::{ApplyError, Client, ClientConfig, Node, Record, StateMachine, WriteSnapshot};
 use serde_json::{Value, json};
@@ -23,7 +27,7 @@ use tokio::task::JoinSet;
 
 /// The records of one `submit_batch`.
 const BATCH: usize = 100;
-/// Only every 16th caller times its calls, because reading the clock would lower the rate.
+/// Only every 16th caller, or call of a window, is timed, because reading the clock would lower the rate.
 const TIMED_INTERVAL: usize = 16;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -99,6 +103,20 @@ struct Tally {
     latencies: Vec<Duration>,
 }
 
+impl Tally {
+    /// Counts a call that was just answered. Returns whether the load goes on.
+    fn count(&mut self, records: usize, began: Option<Instant>, is_over: &AtomicBool) -> bool {
+        self.records += records;
+        self.latencies.extend(began.map(|began| began.elapsed()));
+
+        let goes_on = !is_over.load(Ordering::Relaxed);
+        if goes_on {
+            self.in_time = self.records;
+        }
+        goes_on
+    }
+}
+
 struct Caller {
     call: Call,
     record: Bytes,
@@ -111,31 +129,83 @@ impl Caller {
         let mut tally = Tally::default();
         loop {
             let began = self.is_timed.then(Instant::now);
-            tally.records += self.call.make(&self.record).await?;
-            tally.latencies.extend(began.map(|began| began.elapsed()));
-
-            if self.is_over.load(Ordering::Relaxed) {
+            if !tally.count(self.call.make(&self.record).await?, began, &self.is_over) {
                 return Ok(tally);
             }
-            tally.in_time = tally.records;
         }
     }
+}
+
+/// One task that keeps `in_flight` records unanswered, as the peers' loads do.
+struct Window {
+    in_flight: usize,
+    record: Bytes,
+    is_over: Arc<AtomicBool>,
+}
+
+impl Window {
+    async fn run_appender(self, client: Client) -> Result<Tally, Error> {
+        let appender = client.appender().await?;
+        let mut tally = Tally::default();
+        let mut unanswered = VecDeque::new();
+        let mut free = self.in_flight;
+        loop {
+            if free > 0 {
+                free -= 1;
+                let began = timed(tally.records + unanswered.len());
+                unanswered.push_back((began, appender.send([&self.record]).await?));
+                continue;
+            }
+
+            let Some((began, sent)) = unanswered.pop_front() else { return Ok(tally) };
+            sent.await?;
+            free += usize::from(tally.count(1, began, &self.is_over));
+        }
+    }
+
+    async fn run_submit(self, node: Node<Nothing>) -> Result<Tally, Error> {
+        let submit = |number| {
+            let began = timed(number);
+            node.submit(self.record.clone()).map_ok(move |()| began)
+        };
+
+        let mut tally = Tally::default();
+        let mut unanswered: FuturesUnordered<_> = (0..self.in_flight).map(submit).collect();
+        while let Some(began) = unanswered.next().await {
+            if tally.count(1, began?, &self.is_over) {
+                unanswered.push(submit(tally.records));
+            }
+        }
+        Ok(tally)
+    }
+}
+
+fn timed(number: usize) -> Option<Instant> {
+    number.is_multiple_of(TIMED_INTERVAL).then(Instant::now)
 }
 
 async fn measure(subject: &Subject, load: &str) -> Result<Value, Error> {
     let [call, callers, bytes, milliseconds] = *load.split(' ').collect::<Vec<_>>() else {
         return Err(format!("{load:?} is not CALL CALLERS BYTES MILLISECONDS").into());
     };
-    let call = Call::named(call, subject)?;
     let bytes = bytes.parse()?;
     let records: Vec<Bytes> = (0..callers.parse()?).map(|_| rand::random_iter::<u8>().take(bytes).collect()).collect();
 
     let is_over = Arc::new(AtomicBool::new(false));
     let began = Instant::now();
     let mut running = JoinSet::new();
-    for (number, record) in records.into_iter().enumerate() {
-        let is_timed = number % TIMED_INTERVAL == 0;
-        running.spawn(Caller { call: call.clone(), record, is_timed, is_over: Arc::clone(&is_over) }.run());
+    let record = records.first().ok_or("no caller")?.clone();
+    let window = Window { in_flight: records.len(), record, is_over: Arc::clone(&is_over) };
+    match (call, subject) {
+        ("appender", Subject::Client(client)) => _ = running.spawn(window.run_appender(client.clone())),
+        ("submit_window", Subject::Node(node)) => _ = running.spawn(window.run_submit(node.clone())),
+        _ => {
+            let call = Call::named(call, subject)?;
+            for (number, record) in records.into_iter().enumerate() {
+                let is_timed = number % TIMED_INTERVAL == 0;
+                running.spawn(Caller { call: call.clone(), record, is_timed, is_over: Arc::clone(&is_over) }.run());
+            }
+        }
     }
 
     tokio::time::sleep(Duration::from_millis(milliseconds.parse()?)).await;
