@@ -4,7 +4,7 @@ Both read one stream of one cluster, each in a process of its own. The consumer 
 the subscription borrows the records of a whole entry.
 
 - Catching up: the records were appended 64 at a time, and are read from the page cache. The time includes
-  connecting, and for the consumer the creation of its cursor.
+  connecting. The consumer resumes at an existing cursor.
 - Live records: both readers get the same records at the same time, because the disks make the p50 of separate runs
   differ by more than the consumer adds. So the figure leaves out that a move of the cursor can delay an append by a
   sync. The readers subscribe first in turn.
@@ -27,6 +27,7 @@ SYNC_MS = 20
 READERS = ("subscription", "consumer")
 # Each reader comes first equally often.
 ROUNDS = 6
+CATCH_UP_ROUNDS = 20
 BACKLOG_RECORDS = 1_000_000
 RECORD_BYTES = 256
 LIVE_RATE = 200
@@ -48,7 +49,8 @@ def measure(bench: Bench, _peers: Peers, figures: Figures) -> None:
             follow_live_records(bench, servers, figures, turn)
 
         append_backlog(bench, servers, records)
-        for turn in range(bench.size(ROUNDS)):
+        for turn in range(bench.size(CATCH_UP_ROUNDS)):
+            create_cursor(bench, servers, turn)
             for reader in in_turn(turn, READERS):
                 with servers.clients.job(arguments_of(reader, "backlog", records, turn)) as job:
                     job.begin()
@@ -61,6 +63,12 @@ def measure(bench: Bench, _peers: Peers, figures: Figures) -> None:
 
 def arguments_of(reader: str, name: str, records: int, turn: int) -> str:
     return f"consume {name} 1 {records} cursor-{turn}" if reader == "consumer" else f"read {name} 1 {records} 1"
+
+
+def create_cursor(bench: Bench, servers: Servers, turn: int) -> None:
+    client = servers.clients.home / "client.toml"
+    command = f"cursor set cursor-{turn} start --stream backlog/0"
+    servers.clients.host.run(bench.program("graven"), "--client", client, *command.split())
 
 
 def follow_live_records(bench: Bench, servers: Servers, figures: Figures, turn: int) -> None:

@@ -123,6 +123,7 @@ impl<'a> RecordsIter<'a> {
 
     /// Advances to the next record. Calls `build` with the record's offset, the record, and the
     /// length of the stream header that precedes the user's metadata.
+    #[inline]
     fn next_with<T>(&mut self, build: impl FnOnce(u64, &RecordRef<'a>, usize) -> T) -> Option<T> {
         loop {
             // Decoding cannot fail: the frame's structure was verified before it was delivered.
@@ -160,6 +161,7 @@ impl<'a> RecordsIter<'a> {
 impl Iterator for RecordsIter<'_> {
     type Item = Record;
 
+    #[inline]
     fn next(&mut self) -> Option<Record> {
         let timestamp = self.timestamp;
         self.next_with(|offset, record, head_len| {
