@@ -15,11 +15,13 @@ pub(crate) async fn report(client: &Client) -> Result<(), Box<dyn std::error::Er
     let ack = client.append(["hello", "world"]).await?;
     println!("offsets {} to {}", ack.first, ack.last);
 
-    // Many batches in flight. `send` waits only while the window is full.
-    let mut appender = client.appender().await?;
-    for number in 0..1000 {
+    // In order, and at full rate. `send` waits only for room, and returns a future of the answer.
+    let appender = client.appender().await?;
+    let first = appender.send(["record 0"]).await?;
+    for number in 1..1000 {
         appender.send([format!("record {number}")]).await?;
     }
+    println!("the first is stored at {}", first.await?.first);
     // Waits until all are stored, or returns the error that closed the appender.
     let last = appender.finish().await?.expect("1000 batches were sent");
 

@@ -51,17 +51,17 @@ fn main() -> Result<()> {
 
 /// All [`ROWS`] but the last.
 async fn beside_a_crowd(dev: &Dev, clients: usize) -> Result<Vec<f64>> {
-    let mut appender = Client::connect(dev.config()?).await?.appender().await?;
+    let appender = Client::connect(dev.config()?).await?.appender().await?;
     let begun = Instant::now();
-    latencies(&mut appender, || begun.elapsed() < WARM_UP).await?;
-    let usual = latencies(&mut appender, || begun.elapsed() < WARM_UP + USUAL).await?;
+    latencies(&appender, || begun.elapsed() < WARM_UP).await?;
+    let usual = latencies(&appender, || begun.elapsed() < WARM_UP + USUAL).await?;
 
     // At this rate the crowd does next to nothing but connect. It ends when all have their session.
     let mut command = dev.cold_appends(clients, 1);
     command.args(["--rate", "1"]);
     let begun = Instant::now();
     let crowd = std::thread::spawn(move || figures_of(&mut command));
-    let meanwhile = latencies(&mut appender, || !crowd.is_finished()).await?;
+    let meanwhile = latencies(&appender, || !crowd.is_finished()).await?;
     let took = begun.elapsed().as_secs_f64();
     let failed = number(&crowd.join().map_err(|_| "the crowd's thread panicked")??, "errors")?;
 
@@ -71,12 +71,11 @@ async fn beside_a_crowd(dev: &Dev, clients: usize) -> Result<Vec<f64>> {
 }
 
 /// Appends at least once, and while `goes_on`. Returns the sorted latencies in milliseconds.
-async fn latencies(appender: &mut Appender, goes_on: impl Fn() -> bool) -> Result<Vec<f64>> {
+async fn latencies(appender: &Appender, goes_on: impl Fn() -> bool) -> Result<Vec<f64>> {
     let mut times = Vec::new();
     while times.is_empty() || goes_on() {
         let sent = Instant::now();
-        appender.send([[0x5a; 256]]).await?;
-        appender.next_ack().await.ok_or("no acknowledgement")??;
+        appender.send([[0x5a; 256]]).await?.await?;
         times.push(sent.elapsed().as_secs_f64() * 1e3);
     }
     times.sort_by(f64::total_cmp);

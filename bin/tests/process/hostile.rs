@@ -306,15 +306,10 @@ async fn flood(scene: Arc<Scene>, record_bytes: usize) {
     (config.certificate, config.key) = (scene.dev.dir.join("flood.crt"), scene.dev.dir.join("flood.key"));
     let Ok(client) = Client::connect(config).await else { return };
     let Ok(appender) = client.appender().await else { return };
-    let (mut sender, mut acks) = appender.split();
     let batch = vec![vec![7_u8; record_bytes]; 16];
-    let reading = async { while let Some(Ok(_)) = acks.next().await {} };
-    let sending = async {
-        while sender.send(&batch).await.is_ok() {
-            scene.tried(1);
-        }
-    };
-    tokio::join!(reading, sending);
+    while appender.send(&batch).await.is_ok() {
+        scene.tried(1);
+    }
 }
 
 /// Latencies of honest appends, and memory of the largest node.

@@ -139,7 +139,7 @@ fn a_node_that_was_away_too_long_is_given_a_checkpoint_and_holds_what_the_others
 
 /// Appends records of this size as fast as possible.
 async fn fill(client: &Client, records: u64, record_bytes: usize) {
-    let mut appender = client.appender().await.expect("a session");
+    let appender = client.appender().await.expect("a session");
     let record = vec![7_u8; record_bytes];
     for _ in 0..records {
         appender.send([&record]).await.expect("sent");

@@ -63,7 +63,7 @@ async fn all_writes_succeed_after_a_return_to_a_cold_copy() {
     assert_eq!(client.append(["new"]).await.expect("appended").first, 1);
     assert_eq!(jobs.append(["new"]).await.expect("appended").first, 1);
     assert_eq!(appended.append(["new"]).await.expect("the stream is created again").first, 0);
-    let mut appender = pipelined.appender().await.expect("the stream is created again");
+    let appender = pipelined.appender().await.expect("the stream is created again");
     appender.send(["new"]).await.expect("sent");
     assert_eq!(appender.finish().await.expect("stored").map(|ack| ack.first), Some(0));
     for topic in topics.iter().cycle().take(6) {

@@ -24,12 +24,10 @@ impl Drop for Inner {
     fn drop(&mut self) {
         let closer = Closer { tasks: std::mem::take(&mut self.tasks), pool: self.pool.clone() };
 
-        let lanes = self.lanes.clone();
-        let sessions = self.sessions.clone();
+        let appends = self.appends.clone();
         let leases = self.leases.clone();
         let pool = self.pool.clone();
-        let is_done =
-            move || (leases.is_idle() && lanes.is_idle() && sessions.is_idle()) || pool.fatal_failure().is_some();
+        let is_done = move || (leases.is_idle() && appends.is_idle()) || pool.fatal_failure().is_some();
         if is_done() {
             return;
         }

@@ -29,14 +29,16 @@ pub struct ClientConfig {
     /// The client's own limit on the size of a record. The lower of this limit and the cluster's
     /// limit applies. By default the cluster's limit is the one in effect.
     pub max_record_bytes: usize,
-    /// Maximum size of an appender's unacknowledged records. Default: 4 MiB.
+    /// Upper bound of a *window*: the unacknowledged bytes at which an appender's next send waits,
+    /// or further plain appends are queued. A window starts at 4 MiB, and grows with slow syncs and
+    /// long paths. Default: 16 MiB.
     pub window_bytes: usize,
     /// Upper limit for path MTU discovery.
     pub mtu: Mtu,
 }
 
 impl ClientConfig {
-    /// A configuration with a timeout of 10 s, and 4 MiB in flight for each appender.
+    /// A configuration with a timeout of 10 s, and windows of up to 16 MiB.
     #[must_use]
     pub fn new(endpoints: BTreeMap<String, String>, ca: PathBuf, certificate: PathBuf, key: PathBuf) -> ClientConfig {
         ClientConfig {
@@ -46,7 +48,7 @@ impl ClientConfig {
             key,
             timeout: Duration::from_secs(10),
             max_record_bytes: graven_frame::MAX_RECORD_BYTES,
-            window_bytes: 4 << 20,
+            window_bytes: 16 << 20,
             mtu: Mtu::Auto,
         }
     }

@@ -49,11 +49,10 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 pub use self::append::AppendOptions;
-pub use self::append::appender::{AckStream, AppendSender, Appender};
+pub use self::append::appender::{Appender, Sent};
 pub use self::append::batch::{Batch, IntoBatch};
 use self::append::conditional::Conditionals;
-use self::append::lane::Lanes;
-use self::append::sessions::Sessions;
+use self::append::shared::Appends;
 pub use self::append::topic_writer::TopicWriter;
 pub use self::backup::{BackupHead, BackupStream};
 use self::calls::queue::Queue;
@@ -136,9 +135,8 @@ pub enum Consistency {
 #[derive(Debug)]
 pub(crate) struct Inner {
     pool: Arc<ConnectionPool>,
-    sessions: Arc<Sessions>,
+    appends: Arc<Appends>,
     max_record_bytes: usize,
-    lanes: Arc<Lanes>,
     conditional: Conditionals,
     transactions: Arc<Queue>,
     leases: LeaseJobs,
@@ -203,21 +201,19 @@ impl Client {
     }
 
     fn start(config: &ClientConfig, pool: Arc<ConnectionPool>) -> Client {
-        let sessions = Sessions::new(pool.clone(), config.window_bytes);
-        let lanes = Lanes::new(pool.clone(), sessions.clone());
+        let appends = Appends::new(pool.clone(), config.window_bytes);
         let (leases, jobs) = LeaseJobs::new();
 
         let tasks = vec![
             task::spawn(locks::lease::renew_leases(pool.clone(), jobs)).abort_handle(),
             task::spawn(pool.clone().maintain()).abort_handle(),
-            task::spawn(append::stream::run(pool.clone(), sessions.clone(), lanes.clone())).abort_handle(),
+            task::spawn(append::stream::run(appends.clone())).abort_handle(),
         ];
 
         let inner = Inner {
             pool,
-            sessions,
+            appends,
             max_record_bytes: config.max_record_bytes.min(graven_frame::MAX_RECORD_BYTES),
-            lanes,
             conditional: Conditionals::default(),
             transactions: Queue::new(TRANSACTIONS_MAX),
             leases,

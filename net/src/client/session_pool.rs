@@ -16,8 +16,12 @@ use super::connection::pool::ConnectionPool;
 use super::unexpected;
 use crate::lock::lock;
 
+/// Maximum number of idle sessions: more than the client's lanes, conditional appends and
+/// transactions use at once. Each appender adds one at its end.
+const IDLE_MAX: usize = 256;
+
 /// The sessions without a write in flight, and the calls that wait for one. Each borrower limits
-/// its own calls, which bounds both lists.
+/// its own calls, which bounds their list.
 #[derive(Debug)]
 pub(crate) struct SessionPool {
     connections: Arc<ConnectionPool>,
@@ -113,6 +117,9 @@ impl SessionPool {
             if waiter.send(session).is_ok() {
                 return;
             }
+        }
+        if state.idle.len() == IDLE_MAX {
+            state.idle.remove(0);
         }
         state.idle.push(session);
     }

@@ -1,10 +1,10 @@
 //! Named streams: subsequences of the log, with offsets of their own.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use futures_core::future::BoxFuture;
-use graven_frame::GroupHeaderSpec;
+use graven_frame::MAX_GROUP_BYTES;
 use graven_protocol::append::Ack;
 use graven_protocol::archive::{CreateCompacted, SetCompacted};
 use graven_protocol::feed::Start;
@@ -19,10 +19,11 @@ use graven_protocol::topic_work::{CountPartitions, checked_partition};
 use graven_protocol::topics::{ChangeTopic, CreateTopic, Settings, named_as_stream, partition_name};
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 
+use super::append::Append;
+use super::append::appender::Target;
 use super::append::batch::{Batch, IntoBatch};
 use super::append::cached_id::CachedId;
 use super::append::conditional::SendPermit;
-use super::append::{Answer, Append};
 use super::calls::note_answer;
 use super::calls::queue::{Place, Queue};
 use super::{
@@ -45,7 +46,7 @@ pub struct NamedStream {
 
 #[derive(Debug)]
 struct Shared {
-    name: String,
+    name: Arc<str>,
     /// The topic and the number that were passed to [`Client::partition`].
     partition: Option<(String, u32)>,
     /// The stream's id, cached by the first append or by [`NamedStream::create`].
@@ -75,7 +76,7 @@ impl StreamMark {
             let message = "an append to a stream cannot have a plain fence; use that of a lock: `AppendOptions::held`";
             return Err(Failure::refused(ErrorCode::Usage, message));
         }
-        if !batch.has_room(self.head(None).len()) {
+        if batch.len_bytes() > MAX_GROUP_BYTES / 2 && !batch.has_room(self.head(None).len()) {
             let message = "the batch has no room for the stream's header; append fewer records, or less metadata";
             return Err(Failure::refused(ErrorCode::TooLarge, message));
         }
@@ -148,7 +149,7 @@ impl Client {
 impl NamedStream {
     fn new(client: &Client, name: String, partition: Option<(String, u32)>) -> NamedStream {
         let shared = Shared {
-            name,
+            name: name.into(),
             partition,
             id: CachedId::default(),
             opening: Queue::new(1),
@@ -163,13 +164,18 @@ impl NamedStream {
         self.shared.partition.is_some()
     }
 
+    /// The number that was passed to [`Client::partition`], or else 0.
+    pub(super) fn partition_number(&self) -> u32 {
+        self.shared.partition.as_ref().map_or(0, |(_, number)| *number)
+    }
+
     /// Fails unless this handle means exactly one existing stream: with `usage` for the name of a
     /// topic with several partitions, and with `not_found` for a missing stream or partition.
     pub(super) async fn check_one_stream(&self) -> Result<(), Failure> {
         if let Some((topic, number)) = &self.shared.partition {
             return checked_partition(topic, *number, self.inner.run(&CountPartitions(topic.clone())).await?).map(drop);
         }
-        match self.inner.run(&CountPartitions(self.shared.name.clone())).await? {
+        match self.inner.run(&CountPartitions(self.name().to_owned())).await? {
             ..2 => Ok(()),
             partitions => Err(named_as_stream(self.name(), partitions)),
         }
@@ -233,7 +239,7 @@ impl NamedStream {
             return self.create(attributes).await;
         }
         let create =
-            CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
+            CreateStream { name: self.name().to_owned(), attributes, is_closed: false, source: None, retention };
         self.create_by(&create).await
     }
 
@@ -251,7 +257,7 @@ impl NamedStream {
         partitions: u32,
     ) -> Result<bool, RequestError> {
         let stream =
-            CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
+            CreateStream { name: self.name().to_owned(), attributes, is_closed: false, source: None, retention };
         self.create_by(&CreateTopic { stream, partitions, settings: Settings::new() }).await
     }
 
@@ -268,7 +274,7 @@ impl NamedStream {
         partitions: u32,
     ) -> Result<bool, RequestError> {
         let stream =
-            CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
+            CreateStream { name: self.name().to_owned(), attributes, is_closed: false, source: None, retention };
         let create = CreateCompacted(CreateTopic { stream, partitions, settings: Settings::new() });
         self.create_by(&create).await
     }
@@ -306,7 +312,7 @@ impl NamedStream {
             );
             return Err(Failure::refused(ErrorCode::Conflict, message).into());
         }
-        Ok(self.inner.run(&SetCompacted { name: self.shared.name.clone(), is_on }).await?)
+        Ok(self.inner.run(&SetCompacted { name: self.name().to_owned(), is_on }).await?)
     }
 
     /// Adds partitions to this topic until it has `partitions`. Most keys then belong to another
@@ -327,7 +333,7 @@ impl NamedStream {
     /// `not_found`; otherwise as [`NamedStream::create_with`]. With the outcome *unknown* the
     /// settings may have changed.
     pub async fn set(&self, changes: StreamChanges) -> Result<(), RequestError> {
-        Ok(self.inner.run(&SetStream { name: self.shared.name.clone(), changes }).await?)
+        Ok(self.inner.run(&SetStream { name: self.name().to_owned(), changes }).await?)
     }
 
     /// Deletes the stream's records before the offset `before`, on all nodes. This cannot be
@@ -350,7 +356,7 @@ impl NamedStream {
         if self.is_missing_partition().await? {
             return Ok(None);
         }
-        Ok(self.inner.run(&DescribeStream(self.shared.name.clone())).await?)
+        Ok(self.inner.run(&DescribeStream(self.name().to_owned())).await?)
     }
 
     /// Returns a handle to this stream's cursor `name`. The cursor need not exist yet. Sends no
@@ -387,7 +393,7 @@ impl NamedStream {
         }
 
         let request =
-            Request::CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None };
+            Request::CreateStream { name: self.name().to_owned(), attributes, is_closed: false, source: None };
         match self.inner.pool.ask_leader(&request).await? {
             Response::StreamOpened { id, is_new } => Ok((id, is_new)),
             other => Err(unexpected(&other)),
@@ -402,7 +408,7 @@ impl NamedStream {
         if self.is_missing_partition().await? {
             return Ok(None);
         }
-        match self.inner.ask(None, &Request::StreamInfo { name: self.shared.name.clone() }).await? {
+        match self.inner.ask(None, &Request::StreamInfo { name: self.name().to_owned() }).await? {
             Response::StreamInfo(info) => Ok(info.filter(|info| !info.is_dropped)),
             other => Err(unexpected(&other).into()),
         }
@@ -477,7 +483,7 @@ impl NamedStream {
     #[doc(hidden)]
     pub async fn undo_creation(&self) {
         if let id @ 1.. = self.shared.created.swap(0, Ordering::Relaxed) {
-            let _ = self.inner.run(&UndoCreation { name: self.shared.name.clone(), id }).await;
+            let _ = self.inner.run(&UndoCreation { name: self.name().to_owned(), id }).await;
         }
     }
 
@@ -488,7 +494,7 @@ impl NamedStream {
             Some(id) => id,
             None => self.open_in_turn(Some(self.check_first(batch, options)?)).await?,
         };
-        Ok(StreamMark { id, name: self.name().into() })
+        Ok(StreamMark { id, name: self.shared.name.clone() })
     }
 
     /// Returns the handle's stream id. If it has none after the earlier calls, creates the stream
@@ -508,13 +514,9 @@ impl NamedStream {
         self.inner.pool.call(Box::pin(open)).await
     }
 
-    pub(super) async fn open_for_batch(&self, batch: &Batch, options: AppendOptions) -> Result<u64, Failure> {
-        self.open_for(self.check_first(batch, options)?).await
-    }
-
     /// Validates an append that may create the stream, and describes it for the leader.
-    fn check_first(&self, batch: &Batch, options: AppendOptions) -> Result<FirstAppend, Failure> {
-        let unopened = StreamMark { id: 0, name: self.name().into() };
+    pub(super) fn check_first(&self, batch: &Batch, options: AppendOptions) -> Result<FirstAppend, Failure> {
+        let unopened = StreamMark { id: 0, name: self.shared.name.clone() };
         unopened.check(batch, options)?;
 
         let lock = if let Fence::Lock(token) = Fence::decode(options.fence) { Some(token) } else { None };
@@ -544,14 +546,11 @@ impl NamedStream {
     /// # Cancel safety
     /// As [`Client::append_with`].
     pub async fn append_with(&self, records: impl IntoBatch, options: AppendOptions) -> Result<Ack, AppendError> {
-        let mut batch = records.into_batch().check(self.inner.max_record_bytes())?;
+        let batch = records.into_batch().check(self.inner.max_record_bytes())?;
         let Some(id) = self.shared.id.get() else { return Ok(self.append_once(batch, options).await?) };
 
         // The records are kept for a second attempt, except on the hot path of a busy handle.
-        let mut spare = None;
-        if !self.shared.id.is_recent() {
-            batch = Batch::of_group(spare.insert(batch.seal(GroupHeaderSpec::default())));
-        }
+        let spare = (!self.shared.id.is_recent()).then(|| batch.clone());
 
         let failure = match self.append_once(batch, options).await {
             Err(failure) if failure.code == ErrorCode::NotFound => failure,
@@ -559,41 +558,32 @@ impl NamedStream {
         };
         let is_lost = task::boxed(self.shared.id.maybe_forget(id, &self.inner)).await.unwrap_or(false);
         match spare.filter(|_| is_lost) {
-            Some(records) => Ok(self.append_once(Batch::of_group(&records), options).await?),
+            Some(records) => Ok(self.append_once(records, options).await?),
             None => Err(failure.into()),
         }
     }
 
     async fn append_once(&self, batch: Batch, options: AppendOptions) -> Result<Ack, Failure> {
-        let is_direct = options == AppendOptions::default() && self.shared.opening.has_room();
+        let is_direct = options.is_plain() && self.shared.opening.has_room();
         let Some(id) = self.shared.id.get().filter(|_| is_direct) else {
-            return self.inner.pool.call(self.line_up(batch, options)).await;
+            return task::boxed(self.inner.pool.call(self.line_up(batch, options))).await;
         };
 
-        let answer = self.inner.submit(self.addressed(id, batch, options)?)?;
+        let answer = self.inner.appends.submit(self.addressed(id, batch, options)?)?;
         let ack = self.inner.acknowledged(answer).await?;
         self.shared.id.on_seen(id);
         Ok(ack)
     }
 
-    /// Lines up an unconditional append on a handle that was [bound](NamedStream::with_id) to its
-    /// stream.
-    pub(super) fn submit(&self, batch: Batch) -> Result<Answer, Failure> {
-        let id = self.shared.id.get().ok_or_else(|| self.missing())?;
-        self.inner.submit(self.addressed(id, batch, AppendOptions::default())?)
-    }
-
     fn addressed(&self, id: u64, batch: Batch, options: AppendOptions) -> Result<Append, Failure> {
-        let mark = StreamMark { id, name: self.name().into() };
-        mark.check(&batch, options)?;
-        Ok(Append { batch, options, stream: Some(mark) })
+        Append::new(batch, options, Some(StreamMark { id, name: self.shared.name.clone() }))
     }
 
     /// Lines up an append that must wait for other calls. Returns the work for a task of the
     /// client.
     fn line_up(&self, batch: Batch, options: AppendOptions) -> BoxFuture<'static, Result<Ack, Failure>> {
         let stream = self.clone();
-        if options == AppendOptions::default() {
+        if options.is_plain() {
             let opening = self.shared.opening.line_up(1);
             return Box::pin(async move { stream.append_in_turn(Some(opening.await), None, batch, options).await });
         }
@@ -617,7 +607,7 @@ impl NamedStream {
         options: AppendOptions,
     ) -> Result<Ack, Failure> {
         let known = self.shared.id.get();
-        let id = if let Some(id) = known { id } else { self.open_for_batch(&batch, options).await? };
+        let id = if let Some(id) = known { id } else { self.open_for(self.check_first(&batch, options)?).await? };
         let is_new = known.is_none() && self.shared.created.load(Ordering::Relaxed) == id;
         if known.is_none() && !is_new {
             self.shared.id.on_seen(id);
@@ -627,14 +617,16 @@ impl NamedStream {
         let mut opening = opening.filter(|_| is_new || permit.is_none());
         let appended = async {
             let append = self.addressed(id, batch, options)?;
-            let answer = match permit {
-                Some(permit) => permit.submit(&self.inner, append).await?,
-                None => self.inner.submit(append)?,
-            };
+            if let Some(permit) = permit {
+                return permit.append(&self.inner, append).await;
+            }
+
+            self.inner.pool.check_deadline()?;
+            let answer = self.inner.appends.submit(append)?;
             if !is_new {
                 opening = None;
             }
-            self.inner.acknowledged(answer).await
+            answer.await
         };
         let answer = appended.await;
         note_answer(&answer);
@@ -648,8 +640,7 @@ impl NamedStream {
         answer
     }
 
-    /// Opens an [`Appender`], which pipelines batches to this stream in order. Creates the stream
-    /// if necessary, before any batch is sent.
+    /// Opens an [`Appender`] for this stream. Creates the stream if necessary.
     ///
     /// # Errors
     /// As [`Client::appender`].
@@ -658,9 +649,15 @@ impl NamedStream {
             self.shared.id.maybe_forget(id, &self.inner).await?;
         }
 
-        let mark = StreamMark { id: self.open_in_turn(None).await?, name: self.name().into() };
-        let session = self.inner.sessions.open().await?;
-        Ok(Appender::new(self.inner.clone(), session, Some(mark)))
+        let mark = StreamMark { id: self.open_in_turn(None).await?, name: self.shared.name.clone() };
+        Appender::open(&self.inner, Target::Stream(self.clone(), mark.into())).await
+    }
+
+    /// Like [`NamedStream::appender`], but a missing stream is created only by a send that is not
+    /// going to be refused. Public only for the `graven` command.
+    #[doc(hidden)]
+    pub async fn lazy_appender(&self) -> Result<Appender, AppendError> {
+        Appender::open(&self.inner, Target::Stream(self.clone(), OnceLock::new())).await
     }
 }
 

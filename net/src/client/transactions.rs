@@ -221,7 +221,7 @@ impl Inner {
         let mut request = Transact { retry: Retry::Never, lines };
         let give_up = Instant::now() + self.pool.timeout;
         loop {
-            let session = self.sessions.idle.take(Priority::Last).await?;
+            let session = self.appends.sessions.take(Priority::Last).await?;
             let mut abandoned = Abandoned { inner: self, session: Some(session) };
             let answer = self.transact_in(session, &mut request).await;
             abandoned.session = None;
@@ -230,7 +230,7 @@ impl Inner {
                 Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, .. })
                     if Instant::now() < give_up =>
                 {
-                    self.sessions.idle.on_expiry();
+                    self.appends.sessions.on_expiry();
                 }
                 answered => return answered,
             }
@@ -244,14 +244,14 @@ impl Inner {
         transaction.check()?;
         let attempt = async {
             let lines = self.place(transaction.lines, &transaction.topic_lines).await?;
-            self.settle_in(self.sessions.idle.take(Priority::Last).await?, lines).await
+            self.settle_in(self.appends.sessions.take(Priority::Last).await?, lines).await
         };
 
         match attempt.await {
             Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, details, .. })
                 if details.is_empty() =>
             {
-                self.sessions.idle.on_expiry();
+                self.appends.sessions.on_expiry();
                 Err(Failure::refused(ErrorCode::Unavailable, "the transaction's session has expired"))
             }
             settled => settled,
@@ -315,7 +315,7 @@ impl Inner {
         request.retry = Retry::Session { session: session.id, sequence: session.next_sequence };
         let failure = match self.run(request).await {
             Ok(TransactReply::Committed(committed) | TransactReply::Repeated(committed)) => {
-                self.sessions.idle.put(session.after_one_write(), progress());
+                self.appends.sessions.put(session.after_one_write(), progress());
                 return Ok(committed);
             }
             Ok(other) => return Err(Failure::unexpected(&other)),
@@ -325,7 +325,7 @@ impl Inner {
         match (failure.outcome, failure.code) {
             (_, SessionExpired) | (Outcome::Unknown, Unavailable | Timeout) => Err(failure),
             (Outcome::Refused, _) => {
-                self.sessions.idle.put(session, progress());
+                self.appends.sessions.put(session, progress());
                 Err(failure)
             }
             // A delayed earlier attempt may still commit.
@@ -343,7 +343,7 @@ impl Inner {
     async fn cancel_in(&self, session: IdleSession) -> Result<Option<Committed>, Failure> {
         let retry = Retry::Session { session: session.id, sequence: session.next_sequence };
         let reply = self.run(&Transact { retry, lines: Vec::new() }).await?;
-        self.sessions.idle.put(session.after_one_write(), progress());
+        self.appends.sessions.put(session.after_one_write(), progress());
         Ok(if let TransactReply::Repeated(committed) = reply { Some(committed) } else { None })
     }
 }

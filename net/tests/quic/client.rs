@@ -63,24 +63,25 @@ fn elect_later(cluster: &Cluster, leader: &'static str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pipelined_acknowledgements_come_in_order() {
+async fn each_send_of_an_appender_gets_its_own_offsets() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client().await;
-    let (mut sender, mut acks) = client.appender().await.unwrap().split();
-    let sending = tokio::spawn(async move {
-        for pair in numbered(2000).chunks(2) {
-            sender.send(pair).await.unwrap();
-            assert!(sender.in_flight() <= 256);
-        }
-    });
-    let mut next = 0;
-    while let Some(ack) = acks.next().await {
-        let ack = ack.unwrap();
-        assert_eq!((ack.first, ack.last, ack.records), (next, next + 1, 2));
-        next += 2;
+    let appender = client.appender().await.unwrap();
+    let mut sends = Vec::new();
+    for pair in numbered(2000).chunks(2) {
+        sends.push(appender.send(pair).await.unwrap());
     }
-    sending.await.unwrap();
-    assert_eq!(next, 2000);
+
+    appender.flush().await.unwrap();
+    assert_eq!(appender.in_flight(), 0);
+    for (first, sent) in (0..).step_by(2).zip(sends) {
+        let ack = futures_util::FutureExt::now_or_never(sent).expect("flushed").unwrap();
+        assert_eq!((ack.first, ack.last, ack.records), (first, first + 1, 2));
+    }
+
+    let clone = appender.clone();
+    assert_eq!(appender.finish().await.unwrap().map(|ack| (ack.first, ack.last)), Some((1998, 1999)));
+    assert_eq!(clone.send(["late"]).await.unwrap_err().code(), ErrorCode::Closed);
     assert_eq!(cluster.stored(), numbered(2000));
 }
 
@@ -104,8 +105,10 @@ async fn appends_of_many_tasks_are_stored_in_call_order_under_one_session() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_changes_neither_lose_nor_repeat_appends() {
     let mut cluster = Cluster::start(3).await;
-    let client = cluster.client().await;
-    let mut appender = client.appender().await.unwrap();
+    // A small window, so that sending waits for answers.
+    let mut config = cluster.config("app", Role::Append);
+    config.window_bytes = 20_000;
+    let appender = cluster.connect(config).await.unwrap().appender().await.unwrap();
     let records = numbered(3000);
     for (number, record) in records.iter().enumerate() {
         match number {
@@ -366,7 +369,7 @@ async fn batch_that_cannot_be_sent_is_refused_before_sending() {
     assert_eq!((refused.code(), refused.outcome()), (ErrorCode::TooLarge, Outcome::Refused));
     assert_eq!(refused.failure().number("position"), Some(1));
     assert_eq!(client.append(Batch::new()).await.unwrap_err().code(), ErrorCode::Usage);
-    let mut appender = client.appender().await.unwrap();
+    let appender = client.appender().await.unwrap();
     assert_eq!(appender.send([vec![0; 2 << 20]]).await.unwrap_err().code(), ErrorCode::TooLarge);
     appender.send(["fine"]).await.unwrap();
     appender.finish().await.unwrap();
@@ -409,16 +412,14 @@ async fn a_timeout_is_refused_or_unknown_as_it_happened() {
 async fn an_expired_idle_session_is_replaced() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
-    let mut appender = client.appender().await.unwrap();
-    appender.send(["a"]).await.unwrap();
-    assert_eq!(appender.next_ack().await.unwrap().unwrap().first, 0);
+    let appender = client.appender().await.unwrap();
+    assert_eq!(appender.send(["a"]).await.unwrap().await.unwrap().first, 0);
     client.append(["b"]).await.unwrap();
     cluster.world.lock().unwrap().sessions.clear();
     assert_eq!(client.append(["c"]).await.unwrap().first, 2);
-    for record in ["d", "e"] {
-        appender.send([record]).await.unwrap();
-    }
-    assert_eq!(appender.next_ack().await.unwrap().unwrap().first, 3);
+    let first = appender.send(["d"]).await.unwrap();
+    appender.send(["e"]).await.unwrap();
+    assert_eq!(first.await.unwrap().first, 3);
     assert_eq!(appender.finish().await.unwrap().unwrap().first, 4);
     assert_eq!(cluster.stored(), ["a", "b", "c", "d", "e"]);
 }
@@ -429,15 +430,15 @@ async fn an_expired_idle_session_is_replaced() {
 async fn an_unanswered_append_of_an_expired_session_is_unknown() {
     let cluster = Cluster::start(2).await;
     let client = cluster.client().await;
-    let mut appender = client.appender().await.unwrap();
+    let appender = client.appender().await.unwrap();
     cluster.faults("n1").lose_acks.store(true, Ordering::SeqCst);
-    appender.send(["perhaps"]).await.unwrap();
+    let sent = appender.send(["perhaps"]).await.unwrap();
     while cluster.stored().is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     cluster.world.lock().unwrap().sessions.clear();
     cluster.elect(Some("n2"));
-    let expired = appender.next_ack().await.unwrap().unwrap_err();
+    let expired = sent.await.unwrap_err();
     assert_eq!((expired.code(), expired.outcome()), (ErrorCode::SessionExpired, Outcome::Unknown));
     assert_eq!(cluster.stored(), ["perhaps"]);
 }
@@ -461,12 +462,13 @@ async fn conflict_names_the_next_offset_and_leaves_the_client_usable() {
 async fn batches_after_a_refused_one_are_refused() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
-    let mut appender = client.appender().await.unwrap();
-    appender.send(["a"]).await.unwrap();
-    appender.send_with(["b"], AppendOptions { expect: Some(9), fence: None }).await.unwrap();
-    let _ = appender.send(["c"]).await;
-    assert_eq!(appender.next_ack().await.unwrap().unwrap().first, 0);
-    assert_eq!(appender.next_ack().await.unwrap().unwrap_err().code(), ErrorCode::Conflict);
+    let appender = client.appender().await.unwrap();
+    let before = appender.send(["a"]).await.unwrap();
+    let refused = appender.send_with(["b"], AppendOptions { expect: Some(9), fence: None }).await.unwrap();
+    let after = async { appender.send(["c"]).await?.await }.await;
+    assert_eq!(before.await.unwrap().first, 0);
+    assert_eq!(refused.await.unwrap_err().code(), ErrorCode::Conflict);
+    assert_eq!(after.unwrap_err().outcome(), Outcome::Refused);
     assert_eq!(appender.finish().await.unwrap_err().code(), ErrorCode::Conflict);
     assert_eq!(cluster.stored(), ["a"]);
 }
@@ -474,26 +476,26 @@ async fn batches_after_a_refused_one_are_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_service_bounds_the_memory_of_the_server() {
     let cluster = Cluster::start(1).await;
-    let mut config = cluster.config("bulk", Role::Append);
-    config.window_bytes = 64 << 20;
-    let client = cluster.connect(config).await.unwrap();
-    let mut appender = client.appender().await.unwrap();
+    let appender = cluster.client().await.appender().await.unwrap();
     cluster.faults("n1").busy.store(true, Ordering::SeqCst);
-    for _ in 0..40 {
-        appender.send([vec![7; 1 << 20]]).await.unwrap();
-    }
+    let sending = tokio::spawn(async move {
+        for _ in 0..40 {
+            appender.send([vec![7; 1 << 20]]).await.unwrap();
+        }
+        appender.finish().await
+    });
     let held = wait_until_stable(|| cluster.server("n1").stats().unanswered_bytes).await;
     assert!(held < 3 << 20, "only one group may be held: {held} bytes");
     cluster.faults("n1").busy.store(false, Ordering::SeqCst);
     cluster.faults("n1").not_busy.notify_one();
-    assert_eq!(appender.finish().await.unwrap().unwrap().last, 39);
+    assert_eq!(sending.await.unwrap().unwrap().unwrap().last, 39);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_reader_holds_at_most_its_windows() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
-    let mut appender = client.appender().await.unwrap();
+    let appender = client.appender().await.unwrap();
     for number in 0..48u8 {
         appender.send([vec![number; 1 << 20]]).await.unwrap();
     }
@@ -696,10 +698,8 @@ async fn malformed_streams_end_only_their_own_connection() {
 async fn a_subscription_switches_from_damaged_nodes() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client().await;
-    let (mut sender, mut acks) = client.appender().await.unwrap().split();
     for record in numbered(30) {
-        sender.send([record]).await.unwrap();
-        acks.next().await.unwrap().unwrap();
+        client.append([record]).await.unwrap();
     }
     // The damage begins at different offsets, so the reader has to switch nodes twice.
     for (node, from) in [("n1", 10), ("n2", 20)] {

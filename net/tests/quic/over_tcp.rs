@@ -172,7 +172,7 @@ fn connections(cluster: &Cluster) -> (usize, usize) {
 async fn a_request_does_not_wait_for_appends_that_are_held_up() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
-    let mut appender = client.appender().await.unwrap();
+    let appender = client.appender().await.unwrap();
     cluster.faults("n1").busy.store(true, Ordering::SeqCst);
     appender.send(["held"]).await.unwrap();
     until("the node holds the append", || cluster.server("n1").stats().unanswered_bytes > 0).await;
@@ -259,16 +259,16 @@ async fn appends_leave_tcp_when_it_breaks_or_falls_silent_and_return_later() {
 async fn an_append_that_is_lost_with_its_connection_is_unknown() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client().await;
-    let mut appender = client.appender().await.unwrap();
+    let appender = client.appender().await.unwrap();
     cluster.faults("n1").lose_acks.store(true, Ordering::SeqCst);
-    appender.send(["perhaps"]).await.unwrap();
+    let sent = appender.send(["perhaps"]).await.unwrap();
     until("the append is stored", || !cluster.stored().is_empty()).await;
 
     cluster.world.lock().unwrap().sessions.clear();
     cluster.kill("n1");
     cluster.faults("n1").lose_acks.store(false, Ordering::SeqCst);
     cluster.restart("n1").await;
-    let expired = appender.next_ack().await.unwrap().unwrap_err();
+    let expired = sent.await.unwrap_err();
     assert_eq!((expired.code(), expired.outcome()), (ErrorCode::SessionExpired, Outcome::Unknown));
 }
 

@@ -216,6 +216,12 @@ impl<T> Window<T> {
         self.awaited > 0
     }
 
+    /// Whether the oldest append may be stored, now or later, even without another attempt.
+    #[must_use]
+    pub fn may_store_oldest(&self) -> bool {
+        self.flights.front().is_some_and(Flight::may_be_stored)
+    }
+
     /// The appends and their waiters, oldest first.
     pub fn appends(&self) -> impl DoubleEndedIterator<Item = (&Group, &T)> + ExactSizeIterator {
         self.flights.iter().map(|flight| (&flight.group, &flight.waiter))

@@ -10,14 +10,14 @@
 //!   checkpoint.
 //! - [`FOLLOWERS`] subscriptions read all records from the beginning.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use graven::{
-    AppendError, AppendOptions, Client, ClientConfig, Consistency, Detail, ErrorCode, Failure, Item, NodeRole, Outcome,
-    Start, SubscribeOptions, Subscription,
+    AppendError, AppendOptions, Client, ClientConfig, Consistency, Detail, ErrorCode, Failure, Item, NodeRole, Start,
+    SubscribeOptions, Subscription,
 };
 use tokio::task::JoinSet;
 
@@ -199,13 +199,13 @@ impl Writer {
 
     /// Sends one append for each element of `appends`, which is its number of records.
     async fn send(&mut self, client: &Client, appends: Vec<u32>) {
-        let Ok(mut appender) = client.appender().await else { return };
+        let Ok(appender) = client.appender().await else { return };
         let journal = self.context.journal.clone();
-        let mut waiting = VecDeque::new();
+        let mut waiting = Vec::new();
         for parts in appends {
             let append = journal.call(self.number, parts, None);
             match appender.send(batch(append, parts)).await {
-                Ok(()) => waiting.push_back(append),
+                Ok(sent) => waiting.push((append, sent)),
                 Err(error) => {
                     // By the appender's contract, this append was not sent.
                     journal.answer(append, &Err(error));
@@ -214,20 +214,8 @@ impl Writer {
                 }
             }
         }
-        while let Some(append) = waiting.pop_front() {
-            let Some(answer) = appender.next_ack().await else {
-                journal.violated(Violation { property: "answers", detail: format!("append {append} has no answer") });
-                return;
-            };
-            let refused = answer.as_ref().err().map(|error| error.outcome() == Outcome::Refused);
-            journal.answer(append, &answer);
-            match refused {
-                None => {}
-                // The appends after a refused one were refused too. After an unknown one, all
-                // outcomes are unknown.
-                Some(true) => return waiting.into_iter().for_each(|append| journal.refuse(append)),
-                Some(false) => return waiting.into_iter().for_each(|append| journal.give_up(append)),
-            }
+        for (append, sent) in waiting {
+            journal.answer(append, &sent.await);
         }
     }
 

@@ -180,7 +180,7 @@ impl Journal {
         self.end(append, now, End::Unknown);
     }
 
-    /// Notes an append that was not sent, or that was refused with the one before it.
+    /// Notes an append that was not sent.
     pub fn refuse(&self, append: u64) {
         let now = self.now();
         self.end(append, now, End::Refused);

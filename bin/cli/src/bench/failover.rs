@@ -1,6 +1,7 @@
 //! `graven bench failover`: measures how long appends go unacknowledged after a leader is killed.
 
 use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -158,15 +159,20 @@ async fn kill_leader(config: ClientConfig, cluster: &Cluster) -> CliResult<Durat
 }
 
 /// Appends until an error. Publishes the time of the first acknowledgement in each term.
-async fn append(mut appender: Appender, in_flight: usize, acknowledged: watch::Sender<FirstAck>) -> Failure {
+async fn append(appender: Appender, in_flight: usize, acknowledged: watch::Sender<FirstAck>) -> Failure {
+    let mut unanswered = VecDeque::new();
     loop {
-        while appender.in_flight() < in_flight {
-            if let Err(error) = appender.send([[0x5a; RECORD_BYTES]]).await {
-                return error.into();
-            }
+        match appender.send([[0x5a; RECORD_BYTES]]).await {
+            Ok(sent) => unanswered.push_back(sent),
+            Err(error) => return error.into(),
         }
-        match appender.next_ack().await {
-            Some(Ok(ack)) => {
+        if unanswered.len() < in_flight {
+            continue;
+        }
+
+        let Some(oldest) = unanswered.pop_front() else { continue };
+        match oldest.await {
+            Ok(ack) => {
                 acknowledged.send_if_modified(|newest| {
                     let is_newer = ack.term > newest.term;
                     if is_newer {
@@ -175,8 +181,7 @@ async fn append(mut appender: Appender, in_flight: usize, acknowledged: watch::S
                     is_newer
                 });
             }
-            Some(Err(error)) => return error.into(),
-            None => {}
+            Err(error) => return error.into(),
         }
     }
 }

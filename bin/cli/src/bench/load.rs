@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use graven_net::client::{Appender, Batch, Client, ClientConfig};
+use graven_net::client::{Ack, AppendError, Appender, Batch, Client, ClientConfig, Sent};
 use graven_net::task;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -324,18 +324,18 @@ impl Appending {
         }
     }
 
-    async fn run(mut self, mut appender: Appender) -> CliResult<Outcome> {
+    async fn run(mut self, appender: Appender) -> CliResult<Outcome> {
         let mut outcome = Outcome::default();
         let batch = self.load.calls.batch;
         let in_flight = self.load.in_flight as usize;
         let payload = Arc::clone(&self.payload);
 
-        let mut sent_at = VecDeque::new();
+        let mut unanswered = VecDeque::new();
         let mut is_sending = true;
         loop {
             tokio::select! {
                 biased;
-                call = self.next_call(), if is_sending && sent_at.len() < in_flight => {
+                call = self.next_call(), if is_sending && unanswered.len() < in_flight => {
                     let Some(at) = call else {
                         is_sending = false;
                         continue;
@@ -345,27 +345,27 @@ impl Appending {
                     for _ in 0..batch {
                         records.push(&payload[..]).map_err(|error| Failure::usage(format!("--size times --batch: {error}")))?;
                     }
-                    sent_at.push_back(at);
                     outcome.sent_calls += u64::from(at >= self.begin);
-                    if let Err(error) = appender.send(records).await {
-                        return outcome.ended_by(error.into());
+                    match appender.send(records).await {
+                        Ok(sent) => unanswered.push_back((at, sent)),
+                        Err(error) => return outcome.ended_by(error.into()),
                     }
                 }
-                ack = appender.next_ack(), if !sent_at.is_empty() => {
-                    let ack = match ack {
-                        Some(Ok(ack)) => ack,
-                        Some(Err(error)) => return outcome.ended_by(error.into()),
-                        None => return Ok(outcome),
-                    };
-
-                    if let Some(sent) = sent_at.pop_front() {
-                        self.count(&mut outcome, sent, ack.records);
-                    }
-                }
+                Some((sent_at, answer)) = oldest_answer(&mut unanswered) => match answer {
+                    Ok(ack) => self.count(&mut outcome, sent_at, ack.records),
+                    Err(error) => return outcome.ended_by(error.into()),
+                },
                 else => return Ok(outcome),
             }
         }
     }
+}
+
+/// Awaits and removes the oldest call, and returns its time and its answer. Cancel-safe.
+async fn oldest_answer(unanswered: &mut VecDeque<(Instant, Sent)>) -> Option<(Instant, Result<Ack, AppendError>)> {
+    let (_, oldest) = unanswered.front_mut()?;
+    let answer = oldest.await;
+    unanswered.pop_front().map(|(sent_at, _)| (sent_at, answer))
 }
 
 impl Outcome {

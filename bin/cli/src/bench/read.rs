@@ -175,7 +175,7 @@ async fn read(bench: &Read, writer: &Client, readers: impl Iterator<Item = Clien
 /// record.
 async fn fill(bench: &Read, writer: &Client, records: u64) -> CliResult<u64> {
     let payload: Vec<u8> = (0..bench.size).map(|_| rand::random()).collect();
-    let mut appender = writer.appender().await?;
+    let appender = writer.appender().await?;
     let mut left = records;
     while left > 0 {
         let count = left.min((FILL_BYTES / bench.size.max(1)).clamp(1, FILL_BYTES) as u64);
@@ -301,7 +301,7 @@ impl Clock {
 
 /// Appends single records at a constant rate. Returns the number of appends in the measured time.
 fn append(
-    mut appenders: Vec<Appender>,
+    appenders: Vec<Appender>,
     rate: u64,
     size: usize,
     clock: Clock,
@@ -311,8 +311,9 @@ fn append(
     pace(rate, clock.start, clock.start + clock.measured_until, |number, at| {
         let called = at - clock.start;
         counted += u64::from(clock.counts(called));
-        let appender = &mut appenders[number as usize % APPENDERS];
-        Ok(runtime.block_on(appender.send([clock.record(called, size)]))?)
+        let appender = &appenders[number as usize % APPENDERS];
+        runtime.block_on(appender.send([clock.record(called, size)]))?;
+        Ok(())
     })?;
     Ok((appenders, counted))
 }

@@ -148,19 +148,20 @@ pub(super) async fn to_topic(service: &Service, caller: &mut Caller) -> Option<(
 }
 
 pub(super) async fn appender(service: &Service, caller: &mut Caller) -> Option<()> {
-    let mut appender = caller.ok("appender", service.client.stream("plain").appender()).await?;
+    let appender = caller.ok("appender", service.client.stream("plain").appender()).await?;
     let payloads: Vec<_> = (0..4).map(|_| service.unique(RECORD)).collect();
     service.ledger.expect_order(&payloads);
 
+    let mut sends = Vec::new();
     for payload in &payloads {
-        if caller.ok("send", appender.send([payload])).await.is_none() {
+        let Some(sent) = caller.ok("send", appender.send([payload])).await else {
             service.ledger.note(payload, Err(Failure::refused(ErrorCode::Usage, "a cancelled or failed send")));
             return None;
-        }
+        };
+        sends.push((payload, sent));
     }
-    for payload in &payloads {
-        let ack = async { appender.next_ack().await.expect("a batch is in flight") };
-        caller.ok("next_ack", service.ledger.track(payload, Some("plain"), ack)).await?;
+    for (payload, sent) in sends {
+        caller.ok("sent", service.ledger.track(payload, Some("plain"), sent)).await?;
     }
     caller.ok("finish", appender.finish()).await.map(drop)
 }

@@ -73,9 +73,12 @@ async fn open_handles(service: &Service, caller: &mut Caller) -> Vec<Survivor> {
         survivors.push(Survivor::new("worker", async move { work.next().await.is_some() }));
     }
 
-    if let Some(mut appender) = caller.ok("appender", client.appender()).await {
+    if let Some(appender) = caller.ok("appender", client.appender()).await {
         survivors.push(Survivor::new("appender", async move {
-            appender.send(["late"]).await.is_err() || appender.next_ack().await.is_some()
+            if let Ok(sent) = appender.send(["late"]).await {
+                let _ = sent.await;
+            }
+            true
         }));
     }
 

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use graven::{
-    AppendOptions, Batch, Change, Client, ClientConfig, ConnectError, Due, If, Keep, Mtu, NamedStream, SnapshotInfo,
-    Start, StreamAttributes, StreamChanges, StreamRetention, SubscribeOptions, Subscription, Task, Transaction,
-    WorkOptions,
+    AppendOptions, Change, Client, ClientConfig, ConnectError, Due, If, Keep, Mtu, NamedStream, SnapshotInfo, Start,
+    StreamAttributes, StreamChanges, StreamRetention, SubscribeOptions, Subscription, Task, Transaction, WorkOptions,
 };
 use graven_frame::Chain;
 use tokio::io::AsyncReadExt;
@@ -169,7 +168,7 @@ async fn configure(input: &Input, change: impl FnOnce(&mut ClientConfig)) -> Don
     stream.work("c").await?.take(true).await?;
     client.session(Duration::from_secs(10)).await?.lock(&input.name).await?.release().await;
 
-    let mut appender = client.appender().await?;
+    let appender = client.appender().await?;
     appender.send(["a"]).await?;
     appender.send(["b"]).await?;
     appender.finish().await?;
@@ -182,14 +181,15 @@ async fn append(input: &Input, options: AppendOptions) -> Done {
     let _ = input.client.append_with(records, options).await;
     let _ = input.stream.append_with(records, options).await;
     let _ = new_stream(input).append_with(records, options).await;
-    let _ = input.client.topic_writer(&input.name).split_with(Batch::from_iter(records), options).await;
 
-    let (mut sender, mut acks) = input.client.appender().await?.split();
-    let _ = sender.send_to(&input.stream, Batch::from_iter(records), options).await;
-    drop(sender);
-    acks.next().await;
+    for appender in
+        [input.client.topic_appender(&input.name).await, input.stream.appender().await].into_iter().flatten()
+    {
+        let _ = appender.send_with(records, options).await;
+        let _ = appender.finish().await;
+    }
 
-    let mut appender = input.client.appender().await?;
+    let appender = input.client.appender().await?;
     appender.send_with(records, options).await?;
     appender.finish().await?;
     Ok(())

@@ -1,4 +1,4 @@
-//! More callers on one client than its window holds, so that it merges their appends.
+//! Many callers on one client, so that it gathers their appends.
 //!
 //! The callers append batches of different sizes to the log and to two streams. Some batches are
 //! malformed, some calls are cancelled, and the node may be killed meanwhile.
@@ -54,7 +54,6 @@ pub(super) async fn run(stage: &mut Stage) {
     targets.clean.create(json.clone()).await.expect("created");
     targets.mixed.create(json).await.expect("created");
 
-    // Only consecutive calls to one target are merged, so the callers of a target start together.
     let mut callers = JoinSet::new();
     for target in TARGETS {
         for caller in 0..stage.rng.random_range(500..900) {

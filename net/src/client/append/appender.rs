@@ -1,200 +1,187 @@
-//! Pipelined appends: many batches in flight in one session, acknowledged in order.
+//! The ordered producer: many sends in flight, each with an answer of its own.
 
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 
 use graven_protocol::append::Ack;
+use tokio::task::coop::consume_budget;
 
+use super::Append;
 use super::batch::{Batch, IntoBatch};
-use super::session::{Conditions, Session, Unread};
+use super::gathered::{Answer, OnDrop};
+use super::owned_lane::OwnedLane;
+use crate::client::session_pool::IdleSession;
 use crate::client::streams::StreamMark;
-use crate::client::{AppendError, AppendOptions, Inner, NamedStream};
+use crate::client::{AppendError, AppendOptions, Inner, NamedStream, TopicWriter};
+use crate::task;
 
-/// Appends batches without waiting for each acknowledgement. Made by
-/// [`Client::appender`](crate::client::Client::appender).
+/// Appends in order, without waiting for each acknowledgement. Made by
+/// [`Client::appender`](crate::client::Client::appender), [`NamedStream::appender`] and
+/// [`Client::topic_appender`](crate::client::Client::topic_appender).
 ///
-/// At most 256 batches and [`window_bytes`](crate::client::ClientConfig::window_bytes) are in
-/// flight. After a leader change or a lost connection the appender resends unacknowledged batches.
-/// If that succeeds within the timeout, every batch is stored exactly once. After an error the
-/// appender is closed, and all batches after the failed one were refused.
+/// ```no_run
+/// # use graven_net::client::Client;
+/// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let orders = client.stream("orders").appender().await?;
+/// let first = orders.send(["apples"]).await?;
+/// orders.send(["debit", "credit"]).await?;
+/// println!("stored at {}", first.await?.first);
+/// orders.finish().await?;
+/// # Ok(())
+/// # }
+/// ```
 ///
-/// The appender keeps the last 1024 acknowledgements that were not read. Use [`Appender::split`] to
-/// read all of them in another task. Dropping the appender does not stop batches in flight;
-/// [`Appender::finish`] waits for them.
-#[derive(Debug)]
+/// Small sends share requests, so there is no need to batch by hand. After a leader change or a lost
+/// connection, the appender sends again what is unanswered, and the cluster stores it once.
+///
+/// The appender closes when a send fails, so what is stored is a prefix of what was sent. For a
+/// topic, order and prefix hold in each partition. Clones share one order. Dropping the appender
+/// stops nothing; [`Appender::finish`] waits for the answers.
+#[derive(Debug, Clone)]
 pub struct Appender {
-    sending: Sending,
+    shared: Arc<Shared>,
 }
 
-/// The sending state of an [`Appender`] or an [`AppendSender`]. Dropping it ends the append
-/// session.
 #[derive(Debug)]
-struct Sending {
+struct Shared {
+    lane: OwnedLane,
+    target: Target,
     inner: Arc<Inner>,
-    session: Arc<Session>,
-    stream: Option<StreamMark>,
 }
 
-impl Drop for Sending {
-    fn drop(&mut self) {
-        self.session.finish();
-    }
+#[derive(Debug)]
+pub(crate) enum Target {
+    Log,
+    /// A stream, and its mark once it is known to exist.
+    Stream(NamedStream, OnceLock<StreamMark>),
+    Topic(TopicWriter),
 }
 
-impl Sending {
-    async fn send(&self, batch: impl IntoBatch, options: AppendOptions) -> Result<(), AppendError> {
-        self.send_to(self.stream.as_ref(), batch.into_batch(), options).await
-    }
-
-    async fn send_to(
-        &self,
-        stream: Option<&StreamMark>,
-        batch: Batch,
-        options: AppendOptions,
-    ) -> Result<(), AppendError> {
-        let mut batch = batch.check(self.inner.max_record_bytes())?;
-        match stream {
-            Some(stream) => stream.check(&batch, options)?,
-            None => options.check()?,
-        }
-        let conditions = Conditions::of(options, stream);
-        if self.session.push(&mut batch, conditions).await? {
-            self.inner.sessions.announce(&self.session);
-        }
-        Ok(())
-    }
+/// The answer to one [send](Appender::send). Dropping it withdraws nothing.
+#[derive(Debug)]
+pub struct Sent {
+    answer: Answer,
+    partition: u32,
 }
 
 impl Appender {
-    pub(crate) fn new(inner: Arc<Inner>, session: Arc<Session>, stream: Option<StreamMark>) -> Appender {
-        Appender { sending: Sending { inner, session, stream } }
+    pub(crate) async fn open(inner: &Arc<Inner>, target: Target) -> Result<Appender, AppendError> {
+        inner.appends.expect_appends();
+        let session = IdleSession { id: inner.pool.open_session().await?, next_sequence: 1 };
+        let lane = OwnedLane::open(&inner.appends, session);
+        Ok(Appender { shared: Arc::new(Shared { lane, target, inner: inner.clone() }) })
     }
 
-    /// Sends a batch without waiting for its acknowledgement. Waits only while the limit on batches
-    /// or bytes in flight is reached.
+    /// Sends `batch`, which is stored whole or not at all, after all earlier sends. Waits only
+    /// while the [window](crate::client::ClientConfig::window_bytes) is full. The result is a
+    /// future of the acknowledgement, which may be ignored.
+    ///
+    /// A topic's appender chooses the partition by key, as [`TopicWriter`] does. Records without a
+    /// key go with the other records of their send.
     ///
     /// # Errors
-    /// Any error means that this batch was not sent. If the batch is too large or empty, the
-    /// appender remains usable. If an earlier batch has failed, the appender is closed.
+    /// Any error means that this batch was not sent. The appender stays usable if the batch is
+    /// empty or too large, or has keys of several partitions (`usage`). A closed appender returns
+    /// the error that has closed it, or `closed` after [`Appender::finish`].
     ///
     /// # Cancel safety
     /// If the future is dropped while it waits, the batch was not sent.
-    pub async fn send(&mut self, batch: impl IntoBatch) -> Result<(), AppendError> {
-        self.sending.send(batch, AppendOptions::default()).await
+    pub async fn send(&self, batch: impl IntoBatch) -> Result<Sent, AppendError> {
+        self.send_with(batch, AppendOptions::default()).await
     }
 
     /// [`Appender::send`] with an expected offset or a fencing token. A failed condition closes the
-    /// appender.
+    /// appender. A send with a condition has a request of its own.
     ///
     /// # Errors
     /// As [`Appender::send`].
-    pub async fn send_with(&mut self, batch: impl IntoBatch, options: AppendOptions) -> Result<(), AppendError> {
-        self.sending.send(batch, options).await
+    pub async fn send_with(&self, batch: impl IntoBatch, options: AppendOptions) -> Result<Sent, AppendError> {
+        let batch = batch.into_batch().check(self.shared.inner.max_record_bytes())?;
+        // A loop of sends that never have to wait must still let the sending task run.
+        consume_budget().await;
+
+        let unsent = |failure| self.shared.lane.on_unsent(&failure);
+        let (partition, stream) = match &self.shared.target {
+            Target::Log => (0, None),
+            Target::Stream(stream, mark) => {
+                let mark = match mark.get() {
+                    Some(mark) => mark,
+                    None => {
+                        let opened = task::boxed(stream.mark(&batch, options)).await.map_err(unsent)?;
+                        mark.get_or_init(|| opened)
+                    }
+                };
+                (stream.partition_number(), Some(mark.clone()))
+            }
+            Target::Topic(topic) => {
+                let (partition, mark) = topic.partitions(&batch, options).await.map_err(unsent)?.only_one(&batch)?;
+                (partition, Some(mark))
+            }
+        };
+        let answer = self.shared.lane.send(Append::new(batch, options, stream)?, OnDrop::Send).await?;
+        Ok(Sent { answer, partition })
     }
 
-    /// The next acknowledgement, in the order of sending; `None` when nothing is in flight. An
-    /// error is returned once.
-    ///
-    /// # Cancel safety
-    /// Dropping the future loses nothing.
-    pub async fn next_ack(&mut self) -> Option<Result<Ack, AppendError>> {
-        self.sending.session.next_ack().await.map(|ack| ack.map_err(AppendError::from))
-    }
-
-    /// The number of batches that were passed to `send` and are not acknowledged yet; at most 256.
-    #[must_use]
-    pub fn in_flight(&self) -> usize {
-        self.sending.session.in_flight()
-    }
-
-    /// Waits until all batches are acknowledged, and returns the last acknowledgement.
-    ///
-    /// # Errors
-    /// The error that closed the appender. Batches that were acknowledged before are stored.
-    pub async fn finish(self) -> Result<Option<Ack>, AppendError> {
-        Ok(self.sending.session.drained().await?)
-    }
-
-    /// Splits the appender, so that one task can send while another one reads all acknowledgements.
-    ///
-    /// The sending half waits while more than 1024 acknowledgements are unread.
-    #[must_use]
-    pub fn split(self) -> (AppendSender, AckStream) {
-        let session = self.sending.session.clone();
-        session.set_unread(Unread::Block);
-        let inner = self.sending.inner.clone();
-        (AppendSender { sending: self.sending }, AckStream { _inner: inner, session })
-    }
-}
-
-/// The sending half of an [`Appender`]. Dropping it ends the [`AckStream`].
-#[derive(Debug)]
-pub struct AppendSender {
-    sending: Sending,
-}
-
-impl AppendSender {
-    /// Sends a batch, like [`Appender::send`]. Also waits while 1024 acknowledgements are unread.
-    ///
-    /// # Errors
-    /// As [`Appender::send`].
-    pub async fn send(&mut self, batch: impl IntoBatch) -> Result<(), AppendError> {
-        self.sending.send(batch, AppendOptions::default()).await
-    }
-
-    /// Sends a batch with an expected offset or a fencing token, like [`Appender::send_with`].
-    ///
-    /// # Errors
-    /// As [`Appender::send`].
-    pub async fn send_with(&mut self, batch: impl IntoBatch, options: AppendOptions) -> Result<(), AppendError> {
-        self.sending.send(batch, options).await
-    }
-
-    /// Sends a batch to the named stream `stream`, instead of the stream or log for which the
-    /// appender was opened. Batches stay in order across all streams, and one failure closes the
-    /// whole appender.
-    ///
-    /// # Errors
-    /// As [`Appender::send`].
-    pub async fn send_to(
-        &mut self,
-        stream: &NamedStream,
+    /// Like [`Appender::send_with`], but makes one send for each partition that gets records, and
+    /// passes each to `on_sent`. Public only for the `graven` command.
+    #[doc(hidden)]
+    pub async fn send_divided(
+        &self,
         batch: Batch,
         options: AppendOptions,
+        mut on_sent: impl FnMut(Sent),
     ) -> Result<(), AppendError> {
-        let batch = batch.check(self.sending.inner.max_record_bytes())?;
-        self.sending.send_to(Some(&stream.mark(&batch, options).await?), batch, options).await
+        let Target::Topic(topic) = &self.shared.target else {
+            return self.send_with(batch, options).await.map(on_sent);
+        };
+
+        let batch = batch.check(self.shared.inner.max_record_bytes())?;
+        let unsent = |failure| self.shared.lane.on_unsent(&failure);
+        for (partition, mark, part) in topic.partitions(&batch, options).await.map_err(unsent)?.divide(batch) {
+            let answer = self.shared.lane.send(Append::new(part, options, Some(mark))?, OnDrop::Send).await?;
+            on_sent(Sent { answer, partition });
+        }
+        Ok(())
     }
 
-    /// The number of batches that were passed to `send` and are not acknowledged yet; at most 256.
+    /// Waits until all earlier sends are stored.
+    ///
+    /// # Errors
+    /// The error that has closed the appender.
+    pub async fn flush(&self) -> Result<(), AppendError> {
+        Ok(self.shared.lane.flush().await.map(drop)?)
+    }
+
+    /// Closes the appender and all its clones, and waits until all sends are stored. Returns the
+    /// last acknowledgement.
+    ///
+    /// # Errors
+    /// As [`Appender::flush`]. The sends that were acknowledged before the error are stored.
+    pub async fn finish(self) -> Result<Option<Ack>, AppendError> {
+        self.shared.lane.finish();
+        Ok(self.shared.lane.flush().await?)
+    }
+
+    /// The number of sends that have no answer yet.
     #[must_use]
     pub fn in_flight(&self) -> usize {
-        self.sending.session.in_flight()
+        self.shared.lane.unanswered_calls()
     }
 }
 
-/// The acknowledgements of an [`Appender`], in the order of sending.
-#[derive(Debug)]
-pub struct AckStream {
-    /// Keeps the client's connections open.
-    _inner: Arc<Inner>,
-    session: Arc<Session>,
-}
-
-impl AckStream {
-    /// The next acknowledgement. `None` after an error, or once the sender is dropped and all its
-    /// batches are acknowledged.
-    ///
-    /// # Cancel safety
-    /// Dropping the future loses nothing.
-    pub async fn next(&mut self) -> Option<Result<Ack, AppendError>> {
-        self.session.next_ack().await.map(|ack| ack.map_err(AppendError::from))
+impl Sent {
+    /// The partition that gets the records; 0 for the log, and for a stream that is no partition.
+    #[must_use]
+    pub fn partition(&self) -> u32 {
+        self.partition
     }
 }
 
-impl Drop for AckStream {
-    fn drop(&mut self) {
-        // Nobody reads acknowledgements any more, so unread acknowledgements must not block the
-        // sender.
-        self.session.set_unread(Unread::DropOldest);
+impl Future for Sent {
+    type Output = Result<Ack, AppendError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.answer).poll(context).map_err(AppendError::from)
     }
 }

@@ -2,21 +2,22 @@
 
 use std::fmt;
 
-use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RecordError, RecordRef};
+use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RecordError};
 use graven_protocol::record_meta::limited_bytes;
 use graven_protocol::{ErrorCode, Failure};
 
 use crate::client::{AsRecord, NewRecord};
 
 /// Records to append atomically, with consecutive offsets. Each record is encoded when it is added.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Batch {
     builder: GroupBuilder,
     /// The size of the largest record, as `max_record_bytes` counts it.
     largest: usize,
     /// Index and error of the first record that did not fit. Collecting records into a batch cannot
-    /// fail, so the error is reported later, when the batch is appended.
-    overflow: Option<(u32, RecordError)>,
+    /// fail, so the error is reported later, when the batch is appended. Boxed, because each call
+    /// moves its batch several times.
+    overflow: Option<Box<(u32, RecordError)>>,
 }
 
 impl Batch {
@@ -73,8 +74,8 @@ impl Batch {
     }
 
     /// Fails if the batch is empty, has overflowed, or has a record larger than `max_record_bytes`.
-    pub(crate) fn check(mut self, max_record_bytes: usize) -> Result<Batch, Failure> {
-        if let Some((position, cause)) = self.overflow {
+    pub(crate) fn check(self, max_record_bytes: usize) -> Result<Batch, Failure> {
+        if let Some((position, cause)) = self.overflow.as_deref().copied() {
             return Err(Failure::refused(ErrorCode::TooLarge, format!("record {position} of the batch: {cause}"))
                 .with("position", u64::from(position)));
         }
@@ -83,8 +84,7 @@ impl Batch {
         }
 
         if self.largest > max_record_bytes {
-            let group = self.builder.finish(GroupHeaderSpec::default());
-            let sizes = group.records().map(|record| limited_bytes(record.meta_len(), record.payload_len()));
+            let sizes = self.records().map(|(meta, payload)| limited_bytes(meta.len(), payload.len()));
             let (position, size) = sizes.enumerate().find(|(_, size)| *size > max_record_bytes).unwrap_or_default();
             let message = format!(
                 "record {position} of the batch has {size} bytes, the limit is {max_record_bytes} (max_record_bytes)"
@@ -101,20 +101,14 @@ impl Batch {
         self.builder.finish(spec)
     }
 
-    /// Copies the records out of an encoded append, so that they can be resent in another session.
-    pub(crate) fn of_group(group: &Group) -> Batch {
-        let mut batch = Batch::new();
-        batch.copy_from(group.records());
-        batch
+    /// The metadata and the payload of each record.
+    pub(crate) fn records(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.builder.records()
     }
 
-    pub(crate) fn with_capacity(bytes: usize) -> Batch {
-        Batch { builder: GroupBuilder::with_capacity(bytes), ..Batch::default() }
-    }
-
-    pub(crate) fn copy_from<'a>(&mut self, records: impl Iterator<Item = RecordRef<'a>>) {
-        for record in records {
-            self.push_deferring_error(record.borrowed_meta(), record.borrowed_payload());
+    pub(crate) fn copy_from<'a>(&mut self, records: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
+        for (meta, payload) in records {
+            self.push_deferring_error(meta, payload);
         }
     }
 
@@ -132,7 +126,7 @@ impl Batch {
         if self.overflow.is_none()
             && let Err(cause) = self.push_with_meta(meta, payload)
         {
-            self.overflow = Some((self.builder.count(), cause));
+            self.overflow = Some(Box::new((self.builder.count(), cause)));
         }
     }
 }
@@ -208,17 +202,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_survive_moving_to_another_session() {
+    fn a_batch_returns_its_records() {
         let mut batch = Batch::new();
         batch.push_with_meta("m", "one").unwrap();
         batch.push("").unwrap();
-        let group = batch.seal(GroupHeaderSpec { session: Some(1), sequence: Some(1), ..Default::default() });
-        let again =
-            Batch::of_group(&group).seal(GroupHeaderSpec { session: Some(9), sequence: Some(4), ..Default::default() });
-        assert_eq!(again.header().session, Some(9));
-        let records =
-            |group: &Group| -> Vec<_> { group.records().map(|record| (record.meta(), record.payload())).collect() };
-        assert_eq!(records(&group), records(&again));
+        assert_eq!(Vec::from_iter(batch.records()), [(&b"m"[..], &b"one"[..]), (b"", b"")]);
     }
 
     #[test]

@@ -30,7 +30,8 @@ impl CachedId {
     /// Notes that the cluster has the stream `id`, which is cached unless another id is. Returns
     /// the cached id.
     pub(crate) fn on_seen(&self, id: u64) -> u64 {
-        let cached = self.id.compare_exchange(0, id, Ordering::AcqRel, Ordering::Acquire).err().unwrap_or(id);
+        let cache = || self.id.compare_exchange(0, id, Ordering::AcqRel, Ordering::Acquire).err().unwrap_or(id);
+        let cached = self.get().unwrap_or_else(cache);
         if cached == id {
             self.seen_ms.store(since_boot().as_millis() as u64, Ordering::Relaxed);
         }

@@ -8,13 +8,15 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use graven_protocol::Failure;
+use graven_protocol::append::Ack;
 
-use super::session::Session;
-use super::sessions::Sessions;
-use super::{Answer, Append, Call};
+use super::Append;
+use super::gathered::{Answer, OnDrop};
+use super::owned_lane::OwnedLane;
 use crate::client::Inner;
 use crate::client::calls::queue::{Place, Queue};
-use crate::client::calls::{as_call, note_progress, progress};
+use crate::client::calls::{as_call, note_answer, progress};
+use crate::client::connection::pool::ConnectionPool;
 use crate::client::session_pool::Priority;
 use crate::lock::lock;
 
@@ -66,49 +68,53 @@ impl Conditionals {
 }
 
 impl SendPermit {
-    /// Sends `append`. The permit is held until the append is answered, even if its caller is gone
-    /// by then. Only for the client's own tasks.
-    pub(crate) async fn submit(self, inner: &Inner, append: Append) -> Result<Answer, Failure> {
+    /// Sends `append`, and waits for the answer. Only for the client's own tasks.
+    pub(crate) async fn append(self, inner: &Inner, append: Append) -> Result<Ack, Failure> {
         let place = inner.conditional.sessions.line_up_within(inner.pool.timeout).await;
         inner.pool.check_deadline()?;
 
-        let sessions = inner.sessions.clone();
-        let (mut call, answer) = Call::new(append);
-        let session = send_alone(&sessions, &mut call).await?;
-
-        inner.pool.runtime.spawn(as_call(progress(), async move {
-            settle(&sessions, session).await;
-            drop((self, place));
-        }));
-        Ok(answer)
-    }
-}
-
-/// Sends `call` as the only append of a borrowed session.
-async fn send_alone(sessions: &Sessions, call: &mut Call) -> Result<Arc<Session>, Failure> {
-    loop {
-        sessions.stream_opened().await?;
-        let session = sessions.borrow(Priority::Last, 1).await?;
-        let is_sent = sessions.try_send(&session, call);
-        session.finish();
-
-        if is_sent {
-            return Ok(session);
+        if !inner.appends.lanes().is_stream_open {
+            inner.appends.expect_appends();
         }
+        let lane = OwnedLane::open(&inner.appends, inner.appends.sessions.take(Priority::Last).await?);
+        let answer = lane.send(append, OnDrop::Withdraw).await?;
+
+        let turn = Turn { answer, _lane: lane, _place: place, _permit: self };
+        let mut call = Cancellable { pool: &inner.pool, turn: None };
+        let result = call.turn.insert(turn).answered().await;
+        call.turn = None;
+        result
     }
 }
 
-/// Waits for the answer, and returns the session. Sends the append again if that had expired.
-async fn settle(sessions: &Sessions, mut session: Arc<Session>) {
-    loop {
-        session.ended().await;
-        let mut leftovers = sessions.give_back(&session);
-        note_progress(leftovers.progress);
+/// A conditional append, and what it holds until it is answered.
+struct Turn {
+    answer: Answer,
+    _lane: OwnedLane,
+    _place: Option<Place>,
+    _permit: SendPermit,
+}
 
-        let Some(mut call) = leftovers.calls.pop() else { return };
-        match send_alone(sessions, &mut call).await {
-            Ok(next) => session = next,
-            Err(failure) => return call.fail(failure),
+impl Turn {
+    async fn answered(&mut self) -> Result<Ack, Failure> {
+        let result = (&mut self.answer).await;
+        note_answer(&result);
+        result
+    }
+}
+
+/// Keeps the turn of a cancelled call until its append is answered, unless that can be withdrawn.
+struct Cancellable<'a> {
+    pool: &'a ConnectionPool,
+    turn: Option<Turn>,
+}
+
+impl Drop for Cancellable<'_> {
+    fn drop(&mut self) {
+        if let Some(mut turn) = self.turn.take()
+            && !turn.answer.try_withdraw()
+        {
+            self.pool.runtime.spawn(as_call(progress(), async move { turn.answered().await }));
         }
     }
 }

@@ -2,27 +2,25 @@
 
 pub(crate) mod appender;
 pub(crate) mod batch;
+mod byte_limit;
 pub(crate) mod cached_id;
 pub(crate) mod conditional;
-pub(crate) mod lane;
-pub(crate) mod merged;
+mod gathered;
+mod lane;
+mod lanes;
+mod owned_lane;
+mod partitions;
 pub(crate) mod scheduled;
-pub(crate) mod session;
-pub(crate) mod sessions;
+pub(crate) mod shared;
 pub(crate) mod stream;
 pub(crate) mod topic_writer;
 
-use graven_frame::GroupHeader;
 use graven_protocol::append::Ack;
-use graven_protocol::{ErrorCode, Failure, Outcome};
-use tokio::sync::oneshot;
-use tokio::time::Instant;
+use graven_protocol::{ErrorCode, Failure};
 
+use self::appender::Target;
 use self::batch::{Batch, IntoBatch};
-use self::lane::Ticket;
-use self::merged::Merged;
-use super::calls::progress;
-use super::calls::runtime::vanished;
+use self::gathered::Answer;
 use super::streams::StreamMark;
 use super::{AppendError, Appender, Client, Inner};
 
@@ -38,89 +36,44 @@ pub struct AppendOptions {
 }
 
 impl AppendOptions {
-    /// Validates the conditions of an append to the log.
-    fn check(self) -> Result<(), Failure> {
-        if self.fence == Some(0) {
-            return Err(Failure::refused(ErrorCode::Usage, "a fencing token must be at least 1"));
-        }
-        Ok(())
+    pub(crate) fn is_plain(self) -> bool {
+        self == AppendOptions::default()
     }
 }
 
 /// The records of one call, and where they go.
 #[derive(Debug)]
 pub(crate) struct Append {
-    pub(crate) batch: Batch,
-    pub(crate) options: AppendOptions,
-    pub(crate) stream: Option<StreamMark>,
+    batch: Batch,
+    options: AppendOptions,
+    stream: Option<StreamMark>,
 }
 
 impl Append {
-    /// An append whose records were already encoded under `header`. They have their stream's
-    /// header, and `fence` identifies that stream.
-    fn resent(batch: Batch, header: &GroupHeader) -> Append {
-        Append { batch, options: AppendOptions { expect: header.expected_offset, fence: header.fence }, stream: None }
-    }
-}
-
-/// An append that is not in a session's window, and the way to its caller.
-#[derive(Debug)]
-pub(crate) struct Call {
-    pub(crate) append: Append,
-    pub(crate) waiter: Option<Waiter>,
-    /// The last progress of the call before it was queued.
-    pub(crate) since: Instant,
-}
-
-impl Call {
-    pub(crate) fn new(append: Append) -> (Call, Answer) {
-        let (sender, receiver) = oneshot::channel();
-        (Call { append, waiter: Some(Waiter::One(sender)), since: progress() }, Answer { receiver, ticket: None })
-    }
-
-    /// The `fence` field that identifies the stream of an unconditional append; `None` for the log.
-    pub(crate) fn stream(&self) -> Option<u64> {
-        self.append.stream.as_ref().map(StreamMark::fence_field).or(self.append.options.fence)
-    }
-
-    pub(crate) fn fail(self, failure: Failure) {
-        if let Some(waiter) = self.waiter {
-            waiter.send(Err(failure));
+    /// Validates an append of a [checked](Batch::check) batch to `stream`, or else to the log.
+    pub(crate) fn new(batch: Batch, options: AppendOptions, stream: Option<StreamMark>) -> Result<Append, Failure> {
+        if options.fence == Some(0) {
+            return Err(Failure::refused(ErrorCode::Usage, "a fencing token must be at least 1"));
         }
-    }
-}
-
-/// Where the answer to an append goes.
-#[derive(Debug)]
-pub(crate) enum Waiter {
-    One(oneshot::Sender<Result<Ack, Failure>>),
-    Merged(Box<Merged>),
-}
-
-impl Waiter {
-    pub(crate) fn send(self, answer: Result<Ack, Failure>) {
-        match self {
-            // The send fails only if the call was cancelled.
-            Waiter::One(sender) => drop(sender.send(answer)),
-            Waiter::Merged(merged) => merged.answer(&answer),
+        if let Some(stream) = &stream {
+            stream.check(&batch, options)?;
         }
+        Ok(Append { batch, options, stream })
     }
-}
 
-/// Receives the answer to an append. Dropping it withdraws an append that was not sent.
-#[derive(Debug)]
-pub(crate) struct Answer {
-    receiver: oneshot::Receiver<Result<Ack, Failure>>,
-    ticket: Option<Ticket>,
+    /// The id of the stream; `None` for the log.
+    fn target(&self) -> Option<u64> {
+        self.stream.as_ref().map(|stream| stream.id)
+    }
 }
 
 impl Client {
     /// Appends `records` as one batch: all or none are stored, with consecutive offsets.
     ///
     /// Returns when the batch is committed and fsynced on a majority. Records may be empty. Each
-    /// has at most `ClientConfig::max_record_bytes`, and the batch at most 16 MiB. Calls on
-    /// clones of one client are pipelined in their order. After a leader change the batch is sent
-    /// again, and stored once.
+    /// has at most `ClientConfig::max_record_bytes`, and the batch at most 16 MiB. Concurrent
+    /// calls on clones of one client share requests, and are stored in their order. After a leader
+    /// change the batch is sent again, and stored once.
     ///
     /// # Errors
     /// See [`AppendError::code`] and [`AppendError::outcome`].
@@ -130,53 +83,46 @@ impl Client {
     /// not stop one that was sent. The first poll sends the append, unless it must wait for a
     /// session, for the connection to the leader, or for room among the appends in flight.
     pub async fn append(&self, records: impl IntoBatch) -> Result<Ack, AppendError> {
-        self.append_with(records, AppendOptions::default()).await
+        let answer = self.inner.appends.submit(self.checked(records.into_batch(), AppendOptions::default())?)?;
+        Ok(self.inner.acknowledged(answer).await?)
     }
 
     /// [`Client::append`] with conditions. A conditional append to the log runs alone: after the
     /// client's earlier conditional appends, and before its later ones.
     ///
     /// # Errors
-    /// As [`Client::append`]. The outcome of `conflict` and `fenced` is always *refused*.
+    /// As [`Client::append`]. The outcome of `conflict` and `fenced` is *refused*, unless an
+    /// earlier attempt went unanswered and its condition may still come true: an expected offset
+    /// beyond the end, or a fence that an admin may lower.
     ///
     /// # Cancel safety
     /// As [`Client::append`], but a conditional append is sent some time after the first poll.
     pub async fn append_with(&self, records: impl IntoBatch, options: AppendOptions) -> Result<Ack, AppendError> {
-        let batch = records.into_batch().check(self.max_record_bytes())?;
-        let append = Append { batch, options, stream: None };
-        let answer = if options == AppendOptions::default() {
-            self.inner.submit(append)?
-        } else {
-            options.check()?;
-            let inner = self.inner.clone();
-            let turn = inner.conditional.line_up(None);
-            self.inner.pool.call(Box::pin(async move { turn.await.submit(&inner, append).await })).await?
-        };
-        Ok(self.inner.acknowledged(answer).await?)
+        if options.is_plain() {
+            return self.append(records).await;
+        }
+
+        let append = self.checked(records.into_batch(), options)?;
+        let inner = self.inner.clone();
+        let turn = inner.conditional.line_up(None);
+        Ok(self.inner.pool.call(Box::pin(async move { turn.await.append(&inner, append).await })).await?)
     }
 
-    /// Opens an appender, which pipelines batches in a session of its own.
+    /// Opens an [`Appender`] for the log.
     ///
     /// # Errors
     /// No leader was reached within the timeout, or the client may not append.
     pub async fn appender(&self) -> Result<Appender, AppendError> {
-        let session = self.inner.sessions.open().await?;
-        Ok(Appender::new(self.inner.clone(), session, None))
+        Appender::open(&self.inner, Target::Log).await
+    }
+
+    fn checked(&self, batch: Batch, options: AppendOptions) -> Result<Append, Failure> {
+        Append::new(batch.check(self.max_record_bytes())?, options, None)
     }
 }
 
 impl Inner {
-    /// Lines up an unconditional append.
-    pub(super) fn submit(&self, append: Append) -> Result<Answer, Failure> {
-        let (call, answer) = Call::new(append);
-        Ok(Answer { ticket: self.lanes.submit(call)?, ..answer })
-    }
-
-    pub(super) async fn acknowledged(&self, mut answer: Answer) -> Result<Ack, Failure> {
-        let received = self.pool.runtime.result_of(&mut answer.receiver).await?;
-        if let Some(ticket) = &mut answer.ticket {
-            ticket.on_answer();
-        }
-        received.unwrap_or_else(|_| Err(vanished(Outcome::Unknown)))
+    pub(super) async fn acknowledged(&self, answer: Answer) -> Result<Ack, Failure> {
+        self.pool.runtime.result_of(answer).await?
     }
 }

@@ -7,19 +7,18 @@
 //! A stream uses the leader's TCP connection if there is one. Otherwise it uses QUIC, and moves to
 //! TCP once that can be dialled.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use graven_protocol::append::{Answer, Rejection, decode_answer};
+use graven_protocol::append::{Answer, Rejection, decode_answer, encode_prefix};
 use graven_protocol::{ErrorCode, Failure, LeaderView, Outcome, StreamKind};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::lane::Lanes;
-use super::session::Verdict;
-use super::sessions::Sessions;
+use super::lanes::Lanes;
+use super::shared::Appends;
 use crate::backoff::Backoff;
 use crate::client::calls::runtime::vanished;
 use crate::client::connection::leader::SILENT_LEADER_TIMEOUT;
@@ -30,93 +29,68 @@ use crate::framing::append_io::{StreamReader, StreamWriter};
 use crate::framing::chunk_writer::ChunkBuffer;
 use crate::lock::lock;
 
-/// The client's background task for appends: sends them, times them out, and replaces expired
-/// sessions. Runs until the client is dropped or its runtime ends.
-pub(crate) fn run(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>, lanes: Arc<Lanes>) -> impl Future<Output = ()> {
+/// The client's background task for appends: sends them, and times them out. Runs until the client
+/// is dropped or its runtime ends.
+pub(crate) fn run(appends: Arc<Appends>) -> impl Future<Output = ()> {
     // The guard exists before the first poll, which may never come.
-    let running = Running { pool, sessions, lanes };
+    let running = Running(appends);
     async move {
-        let Running { pool, sessions, .. } = &running;
-        tokio::join!(send_to_leader(pool, sessions), expire_unanswered(pool, sessions), renew_expired(pool, sessions));
+        let running = running;
+        tokio::join!(send_to_leader(&running.0.pool, &running.0), expire_unanswered(&running.0));
     }
 }
 
 /// Fails all appends when the background task ends, because nothing would answer them.
-struct Running {
-    pool: Arc<ConnectionPool>,
-    sessions: Arc<Sessions>,
-    lanes: Arc<Lanes>,
-}
+struct Running(Arc<Appends>);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.pool.runtime.on_end();
-        self.sessions.abort(&vanished(Outcome::Refused));
-        self.lanes.abort(&vanished(Outcome::Refused));
+        self.0.pool.runtime.on_end();
+        self.0.change(|lanes| lanes.abort(&vanished(Outcome::Refused)));
     }
 }
 
-/// Replaces each session that has expired, and moves its pending appends to the new session.
-async fn renew_expired(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
+/// Fails the appends that get no answer within the timeout.
+async fn expire_unanswered(appends: &Arc<Appends>) {
+    let pool = &appends.pool;
     loop {
-        let session = sessions.next_expired().await;
-        match pool.open_session().await {
-            Ok(id) => sessions.renew(&session, id),
-            // Each waiting append has a deadline of its own.
-            Err(Failure { code: ErrorCode::Unavailable | ErrorCode::Timeout, .. })
-                if session.in_flight() > 0 && pool.fatal_leader_failure().is_none() =>
-            {
-                pool.pause().await;
-                sessions.queue_renewal(&session);
-            }
-            Err(failure) => session.abort(failure),
-        }
-    }
-}
-
-/// Fails sessions that get no answer within the timeout.
-async fn expire_unanswered(pool: &ConnectionPool, sessions: &Sessions) {
-    loop {
-        if sessions.is_idle() {
-            sessions.in_flight.notified().await;
+        if appends.is_idle() {
+            appends.unanswered.notified().await;
         }
 
-        let now = Instant::now();
-        for session in sessions.all() {
-            session.expire(now, pool.timeout, || pool.connection_errors());
-        }
         tokio::time::sleep(pool.timeout / EXPIRE_CHECKS).await;
+        appends.change(|lanes| lanes.expire(Instant::now(), || pool.timed_out(false)));
     }
 }
 
-async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
+async fn send_to_leader(pool: &Arc<ConnectionPool>, appends: &Arc<Appends>) {
     // Set while an idle writer wants its stream back, so that its next append is sent at once.
     let mut reopen: Option<Backoff> = None;
     loop {
         // The previous append stream, if any, is gone. All unanswered appends must be resent on the
         // next stream.
-        sessions.rewind();
+        appends.lanes().rewind();
         let due = reopen.as_mut().map(|backoff| Instant::now() + backoff.next_pause());
-        while !sessions.is_expected.swap(false, Ordering::Relaxed) && !sessions.has_work() {
+        while !appends.is_expected.swap(false, Ordering::Relaxed) && !appends.lanes().has_work() {
             tokio::select! {
-                () = sessions.work.notified() => {}
+                () = appends.work.notified() => {}
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => break,
             }
         }
         reopen.get_or_insert_with(reopen_backoff);
 
         if let Some(failure) = pool.fatal_leader_failure() {
-            sessions.on_stream_lost();
-            sessions.abort(&failure);
+            appends.lanes().is_stream_open = false;
+            appends.change(|lanes| lanes.abort(&failure));
             reopen = None;
             continue;
         }
         let Ok(link) = pool.leader_link_for(TransportChoice::Appends).await else {
             // No leader is known yet. That is normal when a client starts.
-            sessions.on_stream_lost();
+            appends.lanes().is_stream_open = false;
             pool.pause().await;
             if pool.view().borrow().leader.is_some() {
-                sessions.expect_appends();
+                appends.expect_appends();
             }
             continue;
         };
@@ -125,10 +99,10 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
         let end = match link.tcp() {
             Some(tcp) => {
                 let (send, recv) = tcp.open_appends();
-                serve(pool, sessions, &link, send, recv).await
+                serve(pool, appends, &link, send, recv).await
             }
             None => match link.open(StreamKind::Append).await {
-                Ok((send, recv)) => serve(pool, sessions, &link, send, recv).await,
+                Ok((send, recv)) => serve(pool, appends, &link, send, recv).await,
                 Err(_) => End::Lost,
             },
         };
@@ -137,10 +111,10 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             reopen = Some(reopen_backoff());
         }
         if matches!(end, End::Lost | End::NotLeader(_)) {
-            sessions.on_stream_lost();
+            appends.lanes().is_stream_open = false;
         }
         match end {
-            End::Superseded => sessions.expect_appends(),
+            End::Superseded => appends.expect_appends(),
             // The TCP connection was lost, perhaps because the node's process ended. Probe the node
             // at once, because the QUIC connection to it would fail only much later.
             End::Lost if link.tcp().is_some() => tokio::select! {
@@ -156,7 +130,7 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             }
             End::Resend => pool.pause().await,
             End::Refused(failure) => {
-                sessions.abort(&failure);
+                appends.change(|lanes| lanes.abort(&failure));
                 reopen = None;
             }
         }
@@ -208,29 +182,29 @@ async fn connect_tcp(pool: &Arc<ConnectionPool>, link: &Link, progress: &Progres
 /// connection becomes ready, waits for the outstanding answers and then ends the stream.
 async fn serve(
     pool: &Arc<ConnectionPool>,
-    sessions: &Sessions,
+    appends: &Arc<Appends>,
     link: &Link,
     mut send: impl StreamWriter,
     recv: impl StreamReader,
 ) -> End {
     let progress = Progress::new();
     let is_leaving = AtomicBool::new(false);
-    sessions.on_stream_opened();
+    appends.lanes().is_stream_open = true;
 
     let switch = async {
         tokio::select! {
             () = connect_tcp(pool, link, &progress) => {}
             () = link.replaced() => {}
         }
-        drain_for_switch(sessions, &progress, link, &is_leaving).await;
+        drain_for_switch(appends, &progress, link, &is_leaving).await;
     };
 
     let end = tokio::select! {
-        () = write(sessions, &progress, &mut send, &is_leaving) => End::Lost,
-        end = read(sessions, &progress, recv) => end,
+        () = write(appends, &progress, &mut send, &is_leaving) => End::Lost,
+        end = read(appends, &progress, recv) => end,
         () = switch => End::Superseded,
         () = superseded(pool, &progress, link) => End::Superseded,
-        () = watch_answers(pool, sessions, &progress, link) => End::Lost,
+        () = watch_answers(pool, appends, &progress, link) => End::Lost,
         () = pool.leader_reachable(link) => End::Superseded,
     };
 
@@ -240,9 +214,9 @@ async fn serve(
 }
 
 /// Stops sending by setting `is_leaving`, and resolves when all sent appends are answered.
-async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link, is_leaving: &AtomicBool) {
+async fn drain_for_switch(appends: &Arc<Appends>, progress: &Progress, link: &Link, is_leaving: &AtomicBool) {
     let answered = async || {
-        while sessions.has_sent() {
+        while appends.lanes().is_awaiting() {
             progress.arrived.notified().await;
         }
     };
@@ -256,38 +230,65 @@ async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link,
 
         // If there is nothing new to send, keep waiting for the outstanding answers. Sending is
         // paused during this wait, so new appends would be delayed.
-        if !sessions.has_work() {
+        if !appends.lanes().has_work() {
             continue;
         }
 
         // The outstanding answers are late: the disks are slow, or there is no majority.
         // Postpones the switch, and resumes sending on the old stream.
         is_leaving.store(false, Ordering::Relaxed);
-        sessions.work.notify_one();
+        appends.work.notify_one();
         tokio::time::sleep(backoff.next_pause()).await;
     }
 }
 
-async fn write(sessions: &Sessions, progress: &Progress, send: &mut impl StreamWriter, is_leaving: &AtomicBool) {
+async fn write(appends: &Arc<Appends>, progress: &Progress, send: &mut impl StreamWriter, is_leaving: &AtomicBool) {
+    let mut groups = Vec::new();
     let mut out = ChunkBuffer::default();
     loop {
-        if !is_leaving.load(Ordering::Relaxed) {
-            sessions.collect(&mut out);
-        }
-        let mut chunks = out.take();
-        if chunks.is_empty() {
-            sessions.work.notified().await;
+        if !appends.lanes().has_work() || is_leaving.load(Ordering::Relaxed) {
+            appends.work.notified().await;
             continue;
         }
 
+        gather(appends, progress).await;
+        if !is_leaving.load(Ordering::Relaxed) {
+            appends.change(|lanes| lanes.take_attempts(WRITE_BYTES, Instant::now(), &mut groups));
+        }
+        if groups.is_empty() {
+            continue;
+        }
+
+        for group in groups.drain(..) {
+            out.push_copy(&encode_prefix(group.body().len(), group.crc()));
+            group.body().chunks().iter().for_each(|chunk| out.push(chunk));
+        }
         progress.sent.notify_one();
-        if !send.write(&mut chunks).await {
+        if !send.write(&mut out.take()).await {
             return;
         }
     }
 }
 
-async fn read(sessions: &Sessions, progress: &Progress, mut recv: impl StreamReader) -> End {
+/// Lets the tasks that are ready to run add their calls to the open batches, until a yield adds
+/// nothing. A lone call does not wait.
+async fn gather(appends: &Appends, progress: &Progress) {
+    // The callers that were answered together are probably about to call again.
+    if progress.woken_calls.swap(0, Ordering::Relaxed) <= 1 && !appends.lanes().has_concurrent_calls() {
+        return;
+    }
+
+    let began = Instant::now();
+    loop {
+        let calls = appends.lanes().calls;
+        tokio::task::yield_now().await;
+        if appends.lanes().calls == calls || began.elapsed() >= GATHER_MAX {
+            return;
+        }
+    }
+}
+
+async fn read(appends: &Arc<Appends>, progress: &Progress, mut recv: impl StreamReader) -> End {
     let mut bytes = BytesMut::new();
     let mut parts = [const { Bytes::new() }; CHUNKS_PER_READ];
     let mut answers = Vec::new();
@@ -308,26 +309,36 @@ async fn read(sessions: &Sessions, progress: &Progress, mut recv: impl StreamRea
             }
         }
 
-        if let Some(end) = deliver(sessions, &mut answers) {
+        let end = appends.change(|lanes| {
+            let end = deliver(lanes, &mut answers);
+            progress.woken_calls.store(lanes.effects.woken.iter().map(Vec::len).sum(), Ordering::Relaxed);
+            end
+        });
+        if let Some(end) = end {
             return end;
         }
         progress.on_answers();
     }
 }
 
-/// Passes answers to their sessions. Returns `Some` if an answer requires abandoning the stream.
-fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
+/// Passes answers to their lanes. Returns `Some` if an answer requires abandoning the stream.
+fn deliver(lanes: &mut Lanes, answers: &mut Vec<Answer>) -> Option<End> {
+    let now = Instant::now();
     let mut end = None;
-    for Answer { session, sequence, result } in answers.drain(..) {
-        let verdict = match result {
-            Err(Rejection::Failed(failure)) if session == 0 => return Some(End::Refused(failure)),
-            result => sessions.on_answer(session, sequence, result),
-        };
+    for Answer { session, sequence, mut result } in answers.drain(..) {
+        let mut view = None;
+        match &mut result {
+            Err(Rejection::Failed(failure)) if session == 0 => return Some(End::Refused(failure.clone())),
+            // The node cannot speak for earlier attempts, but has not stored this one.
+            Err(Rejection::Failed(failure)) if failure.code == ErrorCode::SessionExpired => {
+                failure.outcome = Outcome::Refused;
+            }
+            Err(Rejection::NotLeader(leader)) => view = Some(leader.clone()),
+            _ => {}
+        }
 
-        match verdict {
-            Verdict::NotLeader(view) => end = Some(End::NotLeader(view)),
-            Verdict::Resend if end.is_none() => end = Some(End::Resend),
-            Verdict::Continue | Verdict::Resend | Verdict::Renew | Verdict::Expired | Verdict::Ended => {}
+        if lanes.on_answer(session, sequence, result, now) {
+            end = view.map(End::NotLeader).or(end).or(Some(End::Resend));
         }
     }
     end
@@ -345,11 +356,11 @@ async fn superseded(pool: &ConnectionPool, progress: &Progress, link: &Link) {
 
 /// Probes the node of `link` whenever its answers are overdue, so that the client notices a dead
 /// leader and finds the new one. Never resolves.
-async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Progress, link: &Link) {
+async fn watch_answers(pool: &ConnectionPool, appends: &Arc<Appends>, progress: &Progress, link: &Link) {
     let mut since = Instant::now();
     let mut suspicions_left = standby::suspicions_allowed();
     loop {
-        if !sessions.has_sent() {
+        if !appends.lanes().is_awaiting() {
             progress.sent.notified().await;
             since = Instant::now();
         }
@@ -365,7 +376,7 @@ async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Pr
         // After several inconclusive liveness probes, dial a standby connection to another node.
         // Any answer to an append resets the count, so a slow but responsive leader is not
         // abandoned.
-        if sessions.has_sent() && pool.is_suspect(link).await {
+        if appends.lanes().is_awaiting() && pool.is_suspect(link).await {
             suspicions_left = suspicions_left.saturating_sub(1);
             if suspicions_left == 0 {
                 pool.want_standby();
@@ -386,11 +397,18 @@ struct Progress {
     arrived: Notify,
     /// Notified when appends are written.
     sent: Notify,
+    /// The number of calls that the last answers have ended.
+    woken_calls: AtomicUsize,
 }
 
 impl Progress {
     fn new() -> Progress {
-        Progress { answered_at: Mutex::new(Instant::now()), arrived: Notify::new(), sent: Notify::new() }
+        Progress {
+            answered_at: Mutex::new(Instant::now()),
+            arrived: Notify::new(),
+            sent: Notify::new(),
+            woken_calls: AtomicUsize::new(0),
+        }
     }
 
     fn on_answers(&self) {
@@ -418,6 +436,11 @@ const SWITCH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Minimum and maximum backoff before retrying a postponed switch to another connection.
 const SWITCH_DELAY_MIN: Duration = Duration::from_millis(200);
 const SWITCH_DELAY_MAX: Duration = Duration::from_secs(60);
-/// How many times per timeout period the client checks for timed-out appends. A timeout is
-/// therefore detected at most 5 % late.
-const EXPIRE_CHECKS: u32 = 20;
+/// How many times per timeout period the client closes the open batches and checks for timed-out
+/// appends. A timeout is therefore detected at most 5 % late.
+const EXPIRE_CHECKS: u32 = 40;
+/// Bytes of appends per write to the stream: small enough to be fair between lanes, and large
+/// enough to fill the flow-control window in a few writes.
+const WRITE_BYTES: usize = 256 << 10;
+/// The time after which the sending task stops yielding to callers that keep coming.
+const GATHER_MAX: Duration = Duration::from_micros(200);

@@ -3,15 +3,21 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use graven_frame::GroupHeaderSpec;
+use futures_core::future::BoxFuture;
 use graven_protocol::append::Ack;
-use graven_protocol::partitioner::{FindPartitions, FoundPartitions, missing_partition, partition_for_key};
-use graven_protocol::record_fields::RecordFields;
+use graven_protocol::first_append::FirstAppend;
+use graven_protocol::partitioner::{FindPartitions, FoundPartitions, missing_partition};
+use graven_protocol::topics::partition_name;
 use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::time::Instant;
 
+use super::Append;
+use super::appender::Target;
+use super::partitions::Partitions;
+use crate::client::calls::as_call;
 use crate::client::calls::queue::Queue;
-use crate::client::{AppendError, AppendOptions, Batch, Client, IntoBatch, NamedStream, since_boot};
+use crate::client::streams::StreamMark;
+use crate::client::{AppendError, AppendOptions, Appender, Batch, Client, IntoBatch, NamedStream, since_boot};
 use crate::lock::lock;
 
 /// Appends to a topic. Made by [`Client::topic_writer`].
@@ -26,7 +32,7 @@ pub struct TopicWriter {
     /// The handle that creates a missing topic.
     creator: NamedStream,
     cache: Arc<Mutex<PartitionCache>>,
-    /// The queue that keeps this writer's calls in order while the cache is refreshed.
+    /// The queue in which calls wait while the cache is out of date.
     lookups: Arc<Queue>,
 }
 
@@ -34,7 +40,7 @@ pub struct TopicWriter {
 #[derive(Debug)]
 struct PartitionCache {
     lookup: Option<Lookup>,
-    partitions: Vec<NamedStream>,
+    marks: Arc<[StreamMark]>,
     /// Round-robin counter that picks the partition for records without a key.
     turn: u32,
 }
@@ -46,11 +52,13 @@ struct Lookup {
     last_id: u64,
     /// When the reply came, by [`since_boot`].
     seen: Duration,
+    /// When a call starts the next lookup in the background; `None` once one has.
+    renew_at: Option<Instant>,
     expires: Instant,
 }
 
-/// How long the list of partitions is cached. New partitions are used after at most this delay, and
-/// a busy writer fetches the list at most ten times a second.
+/// How long the list of partitions is cached. New partitions are used after at most this delay. A
+/// busy writer fetches the list after half of it, so that its calls never wait.
 const LOOKUP_AGE_MAX: Duration = Duration::from_millis(100);
 /// Maximum time for which the list of partitions is cached after a slow lookup.
 const SLOW_LOOKUP_AGE_MAX: Duration = Duration::from_secs(10);
@@ -78,7 +86,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn topic_writer(&self, name: &str) -> TopicWriter {
-        let cache = PartitionCache { lookup: None, partitions: Vec::new(), turn: rand::random() };
+        let cache = PartitionCache { lookup: None, marks: Arc::new([]), turn: rand::random() };
         TopicWriter {
             client: self.clone(),
             name: name.into(),
@@ -86,6 +94,17 @@ impl Client {
             cache: Arc::new(Mutex::new(cache)),
             lookups: Queue::new(1),
         }
+    }
+
+    /// Opens an [`Appender`] for the topic with this name. Creates the topic, with one partition,
+    /// if necessary.
+    ///
+    /// # Errors
+    /// As [`Client::appender`].
+    pub async fn topic_appender(&self, topic: &str) -> Result<Appender, AppendError> {
+        let writer = self.topic_writer(topic);
+        writer.partitions(&Batch::new(), AppendOptions::default()).await?;
+        writer.lazy_appender().await
     }
 }
 
@@ -96,7 +115,7 @@ impl TopicWriter {
     ///
     /// # Errors
     /// As [`NamedStream::append`]. If only some partitions have stored their records, the outcome
-    /// is *unknown*; [`TopicWriter::split`] gives a result for each.
+    /// is *unknown*; [`Client::topic_appender`] gives each send its own answer.
     ///
     /// # Cancel safety
     /// The rules of [`Client::append`] apply to each partition. An append may also wait for the
@@ -106,16 +125,18 @@ impl TopicWriter {
     }
 
     async fn append_batch(&self, batch: Batch) -> Result<Vec<(u32, Ack)>, AppendError> {
-        let submit = |cache: &mut PartitionCache, batch| {
-            Vec::from_iter(cache.split(batch).into_iter().map(|(number, stream, part)| (number, stream.submit(part))))
-        };
-        let batch = batch.check(self.client.max_record_bytes())?;
-        let appends = self.with_partitions(batch, Some(AppendOptions::default()), submit).await?;
+        let inner = &self.client.inner;
+        let plain = AppendOptions::default();
+        let batch = batch.check(inner.max_record_bytes())?;
+
+        let parts = self.partitions(&batch, plain).await?.divide(batch);
+        let submit = |mark, part| inner.appends.submit(Append::new(part, plain, Some(mark))?);
+        let appends = Vec::from_iter(parts.into_iter().map(|(number, mark, part)| (number, submit(mark, part))));
 
         let mut acks = Vec::new();
         let mut failures = Vec::new();
         for (number, append) in appends {
-            let answer = async { self.client.inner.acknowledged(append?).await };
+            let answer = async { inner.acknowledged(append?).await };
             match answer.await {
                 Ok(ack) => acks.push((number, ack)),
                 Err(failure) => failures.push(failure.with("partition", u64::from(number))),
@@ -130,42 +151,25 @@ impl TopicWriter {
         }
     }
 
-    /// Divides `batch` among the partitions without appending it. For each partition that gets
-    /// records, returns the partition's number, stream and batch, in ascending order. Pass the
-    /// batches to [`AppendSender::send_to`](crate::client::AppendSender::send_to) to pipeline them.
-    ///
-    /// # Errors
-    /// As [`NamedStream::append`]. No record is stored, but with the outcome *unknown* the topic
-    /// may have been created.
-    pub async fn split(&self, batch: Batch) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
-        self.split_with(batch, AppendOptions::default()).await
-    }
-
-    /// Like [`TopicWriter::split`], for batches that will be sent with `options`. A missing topic
-    /// is not created if the conditions in `options` would make the append fail.
-    ///
-    /// # Errors
-    /// As [`TopicWriter::split`].
-    pub async fn split_with(
-        &self,
-        batch: Batch,
-        options: AppendOptions,
-    ) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
-        let batch = batch.check(self.client.max_record_bytes())?;
-        Ok(self.with_partitions(batch, Some(options), PartitionCache::split).await?)
-    }
-
     /// The stream of one partition. A missing topic is created only if `number` is 0.
     ///
     /// # Errors
-    /// `not_found`; otherwise as [`TopicWriter::split`].
+    /// `not_found`; otherwise as [`NamedStream::append`].
     pub async fn partition(&self, number: u32) -> Result<NamedStream, AppendError> {
-        let find = move |cache: &mut PartitionCache, _| {
-            (cache.partitions.get(number as usize).cloned(), cache.partitions.len())
+        let marks = match self.cached() {
+            Some(partitions) => partitions.marks,
+            None if number == 0 => self.partitions(&Batch::new(), AppendOptions::default()).await?.marks,
+            None => self.look_up(None).await?.marks,
         };
-        let (stream, count) =
-            self.with_partitions(Batch::new(), (number == 0).then(AppendOptions::default), find).await?;
-        Ok(stream.ok_or_else(|| missing_partition(&self.name, number, count))?)
+        let mark = marks.get(number as usize).ok_or_else(|| missing_partition(&self.name, number, marks.len()))?;
+        Ok(self.client.partition(&self.name, number).with_id(mark.id))
+    }
+
+    /// Like [`Client::topic_appender`], but a missing topic is created only by a send that is not
+    /// going to be refused. Public only for the `graven` command.
+    #[doc(hidden)]
+    pub async fn lazy_appender(&self) -> Result<Appender, AppendError> {
+        Appender::open(&self.client.inner, Target::Topic(self.clone())).await
     }
 
     /// Like [`NamedStream::undo_creation`]. The writer must not be used afterwards.
@@ -174,36 +178,53 @@ impl TopicWriter {
         self.creator.undo_creation().await;
     }
 
-    /// Passes the current partitions and `batch` to `then`, in the order of the calls. A missing
-    /// topic is created only if `creates` holds the options with which `batch` will be appended.
-    async fn with_partitions<T: Send + 'static>(
-        &self,
-        batch: Batch,
-        creates: Option<AppendOptions>,
-        then: impl FnOnce(&mut PartitionCache, Batch) -> T + Send + 'static,
-    ) -> Result<T, Failure> {
-        if self.lookups.has_room() && lock(&self.cache).is_fresh() {
-            return Ok(then(&mut lock(&self.cache), batch));
+    /// The current partitions. A missing topic is created, unless appending `batch` with `options`
+    /// would be refused.
+    pub(super) async fn partitions(&self, batch: &Batch, options: AppendOptions) -> Result<Partitions, Failure> {
+        match self.cached() {
+            Some(partitions) => Ok(partitions),
+            None => self.look_up(Some(self.creator.check_first(batch, options)?)).await,
         }
+    }
 
+    /// The cached partitions, unless they are out of date.
+    fn cached(&self) -> Option<Partitions> {
+        let now = Instant::now();
+        let mut cache = lock(&self.cache);
+        let lookup = cache.lookup.as_mut().filter(|lookup| now < lookup.expires)?;
+
+        if lookup.renew_at.take_if(|at| *at <= now).is_some() {
+            let writer = self.clone();
+            let turn = self.lookups.line_up(1);
+            // After a failure the cache expires, and the next call reports its own failure.
+            let renew = async move {
+                let _place = turn.await;
+                writer.refresh(None).await
+            };
+            self.client.inner.pool.runtime.spawn(as_call(now, renew));
+        }
+        Some(cache.next_turn())
+    }
+
+    /// Waits for a current list of partitions. A missing topic is created for the append `first`.
+    fn look_up(&self, first: Option<FirstAppend>) -> BoxFuture<'_, Result<Partitions, Failure>> {
         let writer = self.clone();
         let turn = self.lookups.line_up(1);
         let look_up = async move {
             let _place = turn.await;
             if !lock(&writer.cache).is_fresh() {
-                writer.refresh(creates.map(|options| (&batch, options))).await?;
+                writer.refresh(first).await?;
             }
-            Ok(then(&mut lock(&writer.cache), batch))
+            Ok(lock(&writer.cache).next_turn())
         };
-        self.client.inner.pool.call(Box::pin(look_up)).await
+        Box::pin(self.client.inner.pool.call(Box::pin(look_up)))
     }
 
-    /// Refreshes the cached list of partitions. A missing topic is created for the append `first`.
-    async fn refresh(&self, first: Option<(&Batch, AppendOptions)>) -> Result<(), Failure> {
+    async fn refresh(&self, first: Option<FirstAppend>) -> Result<(), Failure> {
         let asked = Instant::now();
         let mut known = lock(&self.cache).lookup;
         // The last known partition is listed again, to show that the topic is still the same.
-        let mut skip = lock(&self.cache).partitions.len().saturating_sub(1) as u32;
+        let mut skip = lock(&self.cache).marks.len().saturating_sub(1) as u32;
         let mut found = self.find(skip).await?;
 
         if let Some(Lookup { last_id, seen, .. }) = known
@@ -219,20 +240,22 @@ impl TopicWriter {
             found = self.find(skip).await?;
         }
 
-        if let Some((batch, options)) = first.filter(|_| found.is_none()) {
-            self.creator.open_for_batch(batch, options).await?;
+        if let Some(first) = first.filter(|_| found.is_none()) {
+            self.creator.open_for(first).await?;
             found = self.find(skip).await?;
         }
         let ids = found.map(|found| found.ids).unwrap_or_default();
         let &last_id = ids.last().ok_or_else(|| missing_partition(&self.name, 0, 0))?;
 
         let mut cache = lock(&self.cache);
-        if known.is_none() {
-            cache.partitions.clear();
+        if known.is_none() || ids.len() > 1 {
+            let mark = |(number, id)| StreamMark { id, name: partition_name(&self.name, number).into() };
+            cache.marks = cache.marks[..skip as usize].iter().cloned().chain((skip..).zip(ids).map(mark)).collect();
         }
-        let new = (skip..).zip(ids).skip(usize::from(known.is_some()));
-        cache.partitions.extend(new.map(|(number, id)| self.client.partition(&self.name, number).with_id(id)));
-        cache.lookup = Some(Lookup { last_id, seen: since_boot(), expires: asked + cache_time(asked.elapsed()) });
+
+        let lasts = cache_time(asked.elapsed());
+        let renew_at = Some(asked + lasts / 2);
+        cache.lookup = Some(Lookup { last_id, seen: since_boot(), renew_at, expires: asked + lasts });
         Ok(())
     }
 
@@ -246,21 +269,8 @@ impl PartitionCache {
         self.lookup.is_some_and(|lookup| Instant::now() < lookup.expires)
     }
 
-    fn split(&mut self, mut batch: Batch) -> Vec<(u32, NamedStream, Batch)> {
-        if let [only] = &self.partitions[..] {
-            return vec![(0, only.clone(), batch)];
-        }
-
+    fn next_turn(&mut self) -> Partitions {
         self.turn = self.turn.wrapping_add(1);
-        let count = self.partitions.len() as u32;
-        let mut parts: Vec<Batch> = (0..count).map(|_| Batch::new()).collect();
-        for record in batch.seal(GroupHeaderSpec::default()).records() {
-            let meta = record.meta();
-            let number = RecordFields::of(&meta).key.map_or(self.turn % count, |key| partition_for_key(&key, count));
-            parts[number as usize].push_deferring_error(&meta, record.payload());
-        }
-
-        let parts = (0..).zip(&self.partitions).zip(parts).filter(|(_, part)| !part.is_empty());
-        parts.map(|((number, stream), part)| (number, stream.clone(), part)).collect()
+        Partitions { marks: self.marks.clone(), turn: self.turn }
     }
 }

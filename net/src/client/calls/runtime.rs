@@ -73,7 +73,11 @@ impl ClientRuntime {
         if self.handle.runtime_flavor() != RuntimeFlavor::CurrentThread || Handle::try_current().is_err() {
             return Ok(result.await);
         }
+        // Boxed, so that the usual caller's future holds no timer.
+        Box::pin(self.unless_at_standstill(result)).await
+    }
 
+    async fn unless_at_standstill<T>(&self, result: impl Future<Output = T>) -> Result<T, Failure> {
         let standstill = async {
             let mut seen = None;
             while seen != Some(self.pulses.load(Ordering::Relaxed)) {

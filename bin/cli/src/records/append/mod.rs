@@ -14,13 +14,11 @@ use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use graven_net::client::{
-    Ack, AckStream, AppendError, AppendOptions, AppendSender, Batch, Client, Due, NamedStream, TopicWriter,
-};
+use graven_net::client::{Ack, AppendError, AppendOptions, Appender, Client, Due, NamedStream, Sent, TopicWriter};
 use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_node::handle::is_json_type;
@@ -32,6 +30,7 @@ use graven_protocol::scheduled::Placement;
 use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::partition_name;
 use serde_json::Value;
+use tokio::sync::mpsc;
 
 use self::acknowledged::{Acknowledged, Destination};
 use self::input::{Grouping, Queue, Split};
@@ -41,6 +40,9 @@ use crate::context::{self, Signals};
 use crate::error::{CliResult, ErrorCode, Failure, Outcome};
 use crate::out::{self, Out};
 use crate::progress::{BYTES, Progress};
+
+/// Maximum number of calls whose answers the command has not read. Sending waits at this limit.
+const UNREAD_ANSWERS_MAX: usize = 32 << 10;
 
 /// Append records: the lines of files or of stdin
 #[derive(Debug, Args)]
@@ -171,8 +173,7 @@ impl Append {
             return if count == 0 { signals.interrupt(self.create_empty(&client)).await } else { Ok(()) };
         }
 
-        let appender = async { CliResult::Ok(client.appender().await?) };
-        let (sender, acks) = signals.interrupt(appender).await.map_err(nothing_acknowledged)?.split();
+        let appender = signals.interrupt(route.appender(&client)).await.map_err(nothing_acknowledged)?;
         let options = match self.lock {
             Some(fence) => client.under_lock(fence).await?,
             None => AppendOptions::default(),
@@ -180,15 +181,14 @@ impl Append {
 
         let size = sources.iter().map(|source| source.size).sum::<Option<u64>>();
         let queue = Queue::start(sources, split, format, grouping)?;
-        let (partitions, sent) = mpsc::channel();
-        let sender = Sender { queue: Arc::clone(&queue), sender, route: route.clone(), partitions };
+        let (sent, answers) = mpsc::channel(UNREAD_ANSWERS_MAX);
+        let sender = Sender { queue: Arc::clone(&queue), appender, sent };
         let sending = task::spawn(sender.run(AppendOptions { expect: self.expect, ..options }));
 
         let mut run = Run {
             out: Out::stdout()?,
             acknowledged: Acknowledged::new(self.destination()),
             destination: self.destination(),
-            sent,
             progress: Progress::new(global, size, BYTES),
             acks: self.acks,
             receipts: self.receipt.then(|| ReceiptSource { client: client.clone(), stream: self.only_stream() }),
@@ -196,7 +196,8 @@ impl Append {
             is_cut_off: false,
         };
 
-        let mut result = run.follow(acks, sending, &queue, &mut signals, global.timeout).await;
+        let mut result =
+            run.follow(Answers { queued: answers, oldest: None }, sending, &queue, &mut signals, global.timeout).await;
         if result.is_ok() && run.acknowledged.records == 0 {
             result = signals.interrupt(self.create_empty(&client)).await;
         }
@@ -238,8 +239,8 @@ impl Append {
     /// that a refused command creates nothing.
     async fn route(&self, client: &Client) -> CliResult<Route> {
         Ok(match (&self.stream, &self.topic, self.partition) {
-            (Some(name), ..) | (_, Some(name), Some(0)) => Route::Stream(0, client.stream(name)),
-            (_, Some(name), Some(number)) => Route::Stream(number, client.topic_writer(name).partition(number).await?),
+            (Some(name), ..) | (_, Some(name), Some(0)) => Route::Stream(client.stream(name)),
+            (_, Some(name), Some(number)) => Route::Stream(client.topic_writer(name).partition(number).await?),
             (_, Some(name), None) => Route::ByKey(client.topic_writer(name)),
             (None, None, _) => Route::Log,
         })
@@ -327,21 +328,27 @@ fn lookup_failure(mut failure: graven_protocol::Failure, name: &str) -> Failure 
 }
 
 /// Where the records go.
-#[derive(Clone)]
 enum Route {
     Log,
-    /// All records go to one stream. The number is the partition under which their offsets are
-    /// printed.
-    Stream(u32, NamedStream),
+    /// All records go to one stream or partition.
+    Stream(NamedStream),
     /// The records go to a topic, and each record's key selects the partition.
     ByKey(TopicWriter),
 }
 
 impl Route {
+    async fn appender(&self, client: &Client) -> CliResult<Appender> {
+        Ok(match self {
+            Route::Log => client.appender().await?,
+            Route::Stream(stream) => stream.lazy_appender().await?,
+            Route::ByKey(topic) => topic.lazy_appender().await?,
+        })
+    }
+
     async fn undo_creation(self) {
         match self {
             Route::Log => {}
-            Route::Stream(_, stream) => stream.undo_creation().await,
+            Route::Stream(stream) => stream.undo_creation().await,
             Route::ByKey(topic) => topic.undo_creation().await,
         }
     }
@@ -350,47 +357,44 @@ impl Route {
 /// The task that sends the queued batches.
 struct Sender {
     queue: Arc<Queue>,
-    sender: AppendSender,
-    route: Route,
-    /// A channel that carries the partition number of each sent batch, in the order of the
-    /// acknowledgements. The channel's length is bounded, because the appender limits the batches
-    /// in flight and the unread acknowledgements.
-    partitions: mpsc::Sender<u32>,
+    appender: Appender,
+    sent: mpsc::Sender<Sent>,
 }
 
 impl Sender {
-    async fn run(mut self, mut options: AppendOptions) -> Result<(), Halted> {
+    async fn run(self, mut options: AppendOptions) -> Result<(), Halted> {
+        let mut calls = Vec::new();
         while let Some(batch) = self.queue.take().await.map_err(Halted::Input)? {
-            let sent = self.send(batch, options).await;
+            let result = self.appender.send_divided(batch, options, |sent| calls.push(sent)).await;
             options.expect = None;
-            if let Err(error) = sent {
+            for sent in calls.drain(..) {
+                // The receiver is dropped only when the command ends.
+                let _ = self.sent.send(sent).await;
+            }
+
+            if let Err(error) = result {
                 self.queue.stop();
                 return Err(Halted::Sending(error));
             }
         }
         Ok(())
     }
+}
 
-    async fn send(&mut self, batch: Batch, options: AppendOptions) -> Result<(), AppendError> {
-        // Ignore errors from sending on the `partitions` channel: its receiver is dropped when the
-        // command ends.
-        match &self.route {
-            Route::Log => {
-                let _ = self.partitions.send(0);
-                self.sender.send_with(batch, options).await
-            }
-            Route::Stream(partition, stream) => {
-                let _ = self.partitions.send(*partition);
-                self.sender.send_to(stream, batch, options).await
-            }
-            Route::ByKey(topic) => {
-                for (partition, stream, batch) in topic.split_with(batch, options).await? {
-                    let _ = self.partitions.send(partition);
-                    self.sender.send_to(&stream, batch, options).await?;
-                }
-                Ok(())
-            }
+/// The answers to the calls of the [`Sender`], in their order.
+struct Answers {
+    queued: mpsc::Receiver<Sent>,
+    oldest: Option<Sent>,
+}
+
+impl Answers {
+    /// The next call's partition and answer; `None` after the last call. Cancel-safe.
+    async fn next(&mut self) -> Option<(u32, Result<Ack, AppendError>)> {
+        if self.oldest.is_none() {
+            self.oldest = self.queued.recv().await;
         }
+        let answer = self.oldest.as_mut()?.await;
+        self.oldest.take().map(|sent| (sent.partition(), answer))
     }
 }
 
@@ -403,8 +407,6 @@ struct Run {
     out: Out,
     acknowledged: Acknowledged,
     destination: Destination,
-    /// The partition number of each batch that was sent and is not acknowledged yet, oldest first.
-    sent: mpsc::Receiver<u32>,
     progress: Progress,
     acks: bool,
     /// Where to request a receipt for each acknowledged batch; `None` without `--receipt`.
@@ -421,17 +423,18 @@ struct ReceiptSource {
 }
 
 impl Run {
-    /// Receives acknowledgements until every sent batch is acknowledged. After a signal, waits at
+    /// Receives acknowledgements until every sent batch is answered. After a signal, waits at
     /// most `grace` for the outstanding acknowledgements.
     async fn follow(
         &mut self,
-        mut acks: AckStream,
+        mut answers: Answers,
         sending: JoinHandle<Result<(), Halted>>,
         queue: &Queue,
         signals: &mut Signals,
         grace: Duration,
     ) -> CliResult {
         let mut stopping = false;
+        let mut failed: Option<AppendError> = None;
         let mut deadline = pin!(tokio::time::sleep(Duration::MAX));
         // A command that prints only a summary appends all input, even if stdout is closed.
         let watch = if self.acks || self.receipts.is_some() { self.out.watch() } else { None };
@@ -439,11 +442,14 @@ impl Run {
         loop {
             tokio::select! {
                 biased;
-                ack = acks.next() => match ack {
-                    Some(Ok(ack)) => self.on_ack(&ack, queue).await?,
-                    Some(Err(error)) => {
+                answer = answers.next() => match answer {
+                    Some((partition, Ok(ack))) => self.on_ack(partition, &ack, queue).await?,
+                    // Later calls to other partitions may still be stored, and must be reported.
+                    Some((_, Err(error))) => {
                         queue.stop();
-                        return Err(error.into());
+                        if failed.as_ref().is_none_or(|earlier| earlier.outcome() == Outcome::Refused) {
+                            failed = Some(error);
+                        }
                     }
                     None => break,
                 },
@@ -462,6 +468,9 @@ impl Run {
             }
         }
 
+        if let Some(error) = failed {
+            return Err(error.into());
+        }
         match sending.await {
             Ok(Ok(())) if stopping => Err(Failure::interrupted()),
             Ok(Ok(())) if self.is_cut_off => Err(Failure::cut_off("the rest of the input was not appended")),
@@ -472,8 +481,7 @@ impl Run {
         }
     }
 
-    async fn on_ack(&mut self, ack: &Ack, queue: &Queue) -> CliResult {
-        let partition = self.sent.try_recv().map_err(|_| Failure::internal("an acknowledgement has no batch"))?;
+    async fn on_ack(&mut self, partition: u32, ack: &Ack, queue: &Queue) -> CliResult {
         self.acknowledged.add(partition, ack);
         let records = self.acknowledged.records;
         self.progress.show(queue.bytes_read(), format_args!("{records} records acknowledged"));
