@@ -27,7 +27,8 @@ use tokio::task::JoinSet;
 
 /// The records of one `submit_batch`.
 const BATCH: usize = 100;
-/// Only every 16th caller, or call of a window, is timed, because reading the clock would lower the rate.
+/// Only every 16th caller, or call of a window, is timed, because reading the clock would lower the
+/// rate.
 const TIMED_INTERVAL: usize = 16;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;

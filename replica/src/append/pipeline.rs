@@ -165,8 +165,8 @@ const SPACING_MIN_US: u64 = 1_000;
 const WINDOW_MIN_US: u64 = 10_000;
 /// Minimum size of the window: one full entry.
 const WINDOW_BYTES_MIN: usize = 256 << 10;
-/// Maximum size of the window if a disk is short of room. A trim entry must still fit on a full disk
-/// after the bytes in flight.
+/// Maximum size of the window if a disk is short of room. A trim entry must still fit on a full
+/// disk after the bytes in flight.
 pub(super) const NARROW_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of the window, which bounds memory. It covers 500 MB/s with syncs of 10 ms. With a
 /// last append of [`NARROW_BYTES_MAX`], the bytes in flight are those of one largest append.

@@ -32,8 +32,8 @@ use crate::task;
 /// # }
 /// ```
 ///
-/// Small sends share requests, so there is no need to batch by hand. After a leader change or a lost
-/// connection, the appender sends again what is unanswered, and the cluster stores it once.
+/// Small sends share requests, so there is no need to batch by hand. After a leader change or a
+/// lost connection, the appender sends again what is unanswered, and the cluster stores it once.
 ///
 /// The appender closes when a send fails, so what is stored is a prefix of what was sent. For a
 /// topic, order and prefix hold in each partition. Clones share one order. Dropping the appender
@@ -78,12 +78,13 @@ impl Appender {
     /// future of the acknowledgement, which may be ignored.
     ///
     /// A topic's appender chooses the partition by key, as [`TopicWriter`] does. Records without a
-    /// key go with the other records of their send.
+    /// key go with the other records of their send. After a pause, it also waits for the current
+    /// number of partitions.
     ///
     /// # Errors
-    /// Any error means that this batch was not sent. The appender stays usable if the batch is
-    /// empty or too large, or has keys of several partitions (`usage`). A closed appender returns
-    /// the error that has closed it, or `closed` after [`Appender::finish`].
+    /// Any error means that this batch was not sent. The appender stays open after `usage` and
+    /// `too_large`, such as for an empty batch or keys of several partitions. A closed appender
+    /// returns the code of the error that has closed it, or `closed` after [`Appender::finish`].
     ///
     /// # Cancel safety
     /// If the future is dropped while it waits, the batch was not sent.
@@ -91,8 +92,9 @@ impl Appender {
         self.send_with(batch, AppendOptions::default()).await
     }
 
-    /// [`Appender::send`] with an expected offset or a fencing token. A failed condition closes the
-    /// appender. A send with a condition has a request of its own.
+    /// [`Appender::send`] with an expected offset or a fencing token. For a topic, the offset is
+    /// that of the send's partition. A failed condition closes the appender. A send with a
+    /// condition has a request of its own.
     ///
     /// # Errors
     /// As [`Appender::send`].
@@ -124,7 +126,8 @@ impl Appender {
     }
 
     /// Like [`Appender::send_with`], but makes one send for each partition that gets records, and
-    /// passes each to `on_sent`. Public only for the `graven` command.
+    /// passes each to `on_sent`. The calls keep their order across partitions too. Public only for
+    /// the `graven` command.
     #[doc(hidden)]
     pub async fn send_divided(
         &self,
@@ -138,7 +141,12 @@ impl Appender {
 
         let batch = batch.check(self.shared.inner.max_record_bytes())?;
         let unsent = |failure| self.shared.lane.on_unsent(&failure);
-        for (partition, mark, part) in topic.partitions(&batch, options).await.map_err(unsent)?.divide(batch) {
+        let partitions = topic.partitions(&batch, options).await.map_err(unsent)?;
+        if partitions.marks.len() > 1 {
+            self.shared.lane.close_batches();
+        }
+
+        for (partition, mark, part) in partitions.divide(batch) {
             let answer = self.shared.lane.send(Append::new(part, options, Some(mark))?, OnDrop::Send).await?;
             on_sent(Sent { answer, partition });
         }

@@ -1,7 +1,8 @@
 //! How many bytes a lane may have in flight.
 //!
 //! The limit is what the cluster acknowledges in a few of its shortest answer times. Less would
-//! leave slow disks and long paths idle. More would only queue, ahead of the client's other appends.
+//! leave slow disks and long paths idle. More would only queue, ahead of the client's other
+//! appends.
 
 use std::time::Duration;
 

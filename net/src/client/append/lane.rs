@@ -5,8 +5,8 @@
 //! session. To limit that cost, the number of appends in flight shrinks by half of the returned
 //! ones, and grows by one with each acknowledgement.
 //!
-//! A lane is shared by independent calls, or has an [`Owner`]. An owned lane fails all later appends
-//! with its first failure, so that what is stored is a prefix of what was sent.
+//! A lane is shared by independent calls, or has an [`Owner`]. An owned lane fails all later
+//! appends with its first failure, so that what is stored is a prefix of what was sent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -336,18 +336,19 @@ impl Lane {
         }
     }
 
-    fn answer(&mut self, gathered: &Gathered, answer: Result<Ack, Failure>, woken: &mut Vec<Wakers>) {
+    fn answer(&mut self, gathered: &Gathered, mut answer: Result<Ack, Failure>, woken: &mut Vec<Wakers>) {
         let load = gathered.load();
         self.load.subtract(load);
 
         if let Some(owner) = &mut self.owner {
-            match &answer {
-                _ if owner.failure.is_some() => {}
-                Ok(ack) => {
+            match (&answer, &owner.failure) {
+                (Ok(ack), None) => {
                     owner.stored_calls += load.calls as u64;
                     owner.last_ack = gathered.last_share(*ack);
                 }
-                Err(failure) => owner.failure = Some(failure.clone()),
+                (Err(failure), None) => owner.failure = Some(failure.clone()),
+                (Err(Failure { outcome: Outcome::Refused, .. }), Some(first)) => answer = Err(refused_behind(first)),
+                (_, Some(_)) => {}
             }
             owner.changed.notify_waiters();
         }
@@ -358,4 +359,10 @@ impl Lane {
 /// `failure`, for an append that is not stored.
 pub(super) fn refused(failure: &Failure) -> Failure {
     Failure { outcome: Outcome::Refused, ..failure.clone() }
+}
+
+/// The failure of a call whose lane was closed by `first`, the failure of another call.
+pub(super) fn refused_behind(first: &Failure) -> Failure {
+    let message = format!("this batch is not stored, because another send has closed the appender: {}", first.message);
+    Failure { message, ..refused(first) }
 }

@@ -5,7 +5,8 @@
 //! refusal has delayed other calls is *quarantined*: it gets a lane of its own, which starts with
 //! one append in flight. That lane sends in rounds, and returns its session after each, so that
 //! others get their turn while sessions are scarce. Its limit grows by a quarter of each round, and
-//! halves with each refusal. The stream returns to the shared lane when the limit has its full size.
+//! halves with each refusal. The stream returns to the shared lane when the limit has its full
+//! size.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -92,8 +93,8 @@ impl Lanes {
         }
     }
 
-    /// Adds a plain append to its shared lane. It counts as sent if only the sending task's turn, or
-    /// another call's refusal, can delay it.
+    /// Adds a plain append to its shared lane. It counts as sent if only the sending task's turn,
+    /// or another call's refusal, can delay it.
     pub(super) fn submit(&mut self, append: Append) -> Answer {
         let id = match append.target() {
             None => LaneId::Log,

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::Append;
 use super::gathered::{Answer, OnDrop};
-use super::lane::{Lane, Owner, refused};
+use super::lane::{Lane, Owner, refused, refused_behind};
 use super::lanes::{LaneId, Lanes};
 use super::shared::Appends;
 use crate::client::calls::progress;
@@ -76,6 +76,11 @@ impl OwnedLane {
         refused(failure)
     }
 
+    /// Keeps later calls from overtaking earlier ones to other targets.
+    pub(super) fn close_batches(&self) {
+        self.appends.lanes().lane(self.id).close_batches(Instant::now());
+    }
+
     /// Refuses all later calls.
     pub(super) fn finish(&self) {
         owner(self.appends.lanes().lane(self.id)).is_finished = true;
@@ -88,7 +93,7 @@ impl OwnedLane {
 
     fn check_open(&self, lane: &mut Lane) -> Result<(), Failure> {
         match owner(lane) {
-            Owner { failure: Some(failure), .. } | Owner { unsent: Some(failure), .. } => Err(refused(failure)),
+            Owner { failure: Some(failure), .. } | Owner { unsent: Some(failure), .. } => Err(refused_behind(failure)),
             Owner { is_finished: true, .. } => Err(Failure::refused(ErrorCode::Closed, "the appender was finished")),
             _ => self.appends.pool.runtime.check(),
         }

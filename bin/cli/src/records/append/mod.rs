@@ -423,7 +423,7 @@ struct ReceiptSource {
 }
 
 impl Run {
-    /// Receives acknowledgements until every sent batch is answered. After a signal, waits at
+    /// Receives acknowledgements until every sent batch is acknowledged. After a signal, waits at
     /// most `grace` for the outstanding acknowledgements.
     async fn follow(
         &mut self,
@@ -434,7 +434,6 @@ impl Run {
         grace: Duration,
     ) -> CliResult {
         let mut stopping = false;
-        let mut failed: Option<AppendError> = None;
         let mut deadline = pin!(tokio::time::sleep(Duration::MAX));
         // A command that prints only a summary appends all input, even if stdout is closed.
         let watch = if self.acks || self.receipts.is_some() { self.out.watch() } else { None };
@@ -444,12 +443,9 @@ impl Run {
                 biased;
                 answer = answers.next() => match answer {
                     Some((partition, Ok(ack))) => self.on_ack(partition, &ack, queue).await?,
-                    // Later calls to other partitions may still be stored, and must be reported.
                     Some((_, Err(error))) => {
                         queue.stop();
-                        if failed.as_ref().is_none_or(|earlier| earlier.outcome() == Outcome::Refused) {
-                            failed = Some(error);
-                        }
+                        return Err(error.into());
                     }
                     None => break,
                 },
@@ -468,9 +464,6 @@ impl Run {
             }
         }
 
-        if let Some(error) = failed {
-            return Err(error.into());
-        }
         match sending.await {
             Ok(Ok(())) if stopping => Err(Failure::interrupted()),
             Ok(Ok(())) if self.is_cut_off => Err(Failure::cut_off("the rest of the input was not appended")),
