@@ -196,3 +196,23 @@ def a_transaction_does_not_move_the_cursor_of_a_later_stream(case: Case) -> None
     with raises("conflict"):
         records.commit(old, transaction=case.graven.Transaction().put(case.name, "output"))
     assert unread(source) == ["new"]
+
+
+def a_stop_in_an_outage_waits_for_its_cursor_only_once(case: Case) -> None:
+    proxy, client = case.proxied()
+    client.stream(case.name).append(list("abc"))
+    records = client.stream(case.name).read(cursor="c", commit="next")
+    next(records)
+
+    proxy.is_down = True
+    next(records)
+    wait_for("a pending commit", lambda: proxy.faults)
+    next(records)
+
+    began = time.monotonic()
+    records.leave_loop()
+    # A client in JavaScript has no `close`.
+    if close := client.close:
+        close()
+    # One wait lasts 5 seconds.
+    assert time.monotonic() - began < 8

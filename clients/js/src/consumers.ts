@@ -21,6 +21,8 @@ export class StoringReader {
   #delivered?: [number, Progress][];
   /** Ends the read, for the caller's signal or because the cursor cannot be stored. */
   readonly #stop = new AbortController();
+  /** Ends the commits that are still pending when the reader has closed. */
+  readonly #giveUp = new AbortController();
   #unsubscribe?: () => void;
   #timer?: ReturnType<typeof setTimeout>;
   /** When the timer should fire; infinite once its commit is requested. */
@@ -103,10 +105,18 @@ export class StoringReader {
     this.#scheduleCommit();
   }
 
+  /** Stores the cursor, unless it makes no progress for `CLEANUP_MS`. Earlier commits count too. */
   async #close(): Promise<void> {
     this.#hasEnded = true;
     this.#unsubscribe?.();
-    await this.#commit({ timeoutMs: CLEANUP_MS }).catch(() => undefined);
+
+    const began = performance.now();
+    const leftMs = () => Math.max(began, this.cursor.movedAt) + CLEANUP_MS - performance.now();
+    const ended = this.#commitBestEffort().then(() => true, () => true);
+    while (leftMs() > 0) {
+      if (await within(leftMs(), ended)) return;
+    }
+    this.#giveUp.abort();
   }
 
   /** If each record blocks the event loop for long, a commit in the background takes seconds. */
@@ -130,7 +140,7 @@ export class StoringReader {
     clearTimeout(this.#timer);
     this.#due = Infinity;
     try {
-      await this.#commit({ timeoutMs: CLEANUP_MS });
+      await this.#commitBestEffort();
     } catch (error) {
       if (isOutage(error) || (error instanceof GravenError && error.isTemporary)) this.#maybeRetry();
       else this.#stop.abort(error);
@@ -143,6 +153,10 @@ export class StoringReader {
     this.#scheduleCommit();
     // In Node.js, the retries of an abandoned reader must not keep the process alive.
     (this.#timer as { unref?: () => void } | undefined)?.unref?.();
+  }
+
+  #commitBestEffort(): Promise<void> {
+    return this.#commit({ timeoutMs: CLEANUP_MS, signal: this.#giveUp.signal });
   }
 
   #commit(limits: Limits): Promise<void> {

@@ -25,6 +25,8 @@ export interface Progress {
 export type ProgressByPartition = Map<number, Progress>;
 
 export class Cursor {
+  /** The time of the latest confirmed move. */
+  movedAt = 0;
   readonly #nodes: Nodes;
   readonly #path: string;
   // By partition: the moves without an answer so far, and the confirmed offsets. A partition that
@@ -168,6 +170,7 @@ export class Cursor {
     }
     this.#sent.delete(partition);
     this.#stored.set(partition, offset);
+    this.movedAt = performance.now();
   }
 }
 

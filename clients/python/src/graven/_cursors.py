@@ -200,7 +200,8 @@ class CursorReader(Reader[Record]):
 
     async def _open(self, transport: Transport) -> None:
         # An earlier loop of this client may not have stored its progress yet.
-        await transport.finish(cleanup for cleanup in list(transport.cleanups) if cleanup.subject == self._cursor.path)
+        earlier = [cleanup for cleanup in list(transport.cleanups) if cleanup.subject == self._cursor.path]
+        await transport.run_cleanups(earlier)
 
         query = self._feed.query
         try:

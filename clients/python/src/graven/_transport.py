@@ -17,6 +17,9 @@ from ._signals import is_from_handler
 
 # A caller that stops waits this long for a clean-up that makes no progress. It is enough to leave one silent node.
 CLEANUP_S = 5.0
+# One stop may wait several times: at the end of a loop, of the client and of the program. After the first wait has run
+# out, the others last only this long.
+LAST_CHANCE_S = 0.1
 
 
 class Transport:
@@ -25,6 +28,8 @@ class Transport:
         self.runtime = runtime
         self.cleanups: set[Cleanup] = set()
         self._queues: dict[Kind, Queue] = {kind: [] for kind in Kind}
+        # The time at which a wait for clean-ups ran out, unless a request has succeeded since.
+        self._gave_up_at = -math.inf
 
     async def send(self, request: Request[T], attempts: Attempts | None = None) -> T:
         attempts = attempts or Attempts(self.nodes, request)
@@ -45,6 +50,7 @@ class Transport:
                 ticket.release()
             await self.runtime.sleep(pause)
 
+        self._gave_up_at = -math.inf
         try:
             return request.parse(response)
         except (ValueError, LookupError, TypeError) as cause:
@@ -95,15 +101,22 @@ class Transport:
         return connection, response
 
     async def finish(self, cleanups: Iterable["Cleanup"]) -> None:
-        """Runs the clean-ups at once. Waits for each until it ends, or has made no progress for `CLEANUP_S`."""
+        """Runs the clean-ups for a caller that stops."""
+        has_just_given_up = time.monotonic() - self._gave_up_at < CLEANUP_S
+        if not await self.run_cleanups(cleanups, LAST_CHANCE_S if has_just_given_up else CLEANUP_S):
+            self._gave_up_at = time.monotonic()
+
+    async def run_cleanups(self, cleanups: Iterable["Cleanup"], patience_s: float = CLEANUP_S) -> bool:
+        """Waits for each clean-up until it ends, or has made no progress for `patience_s`. True if all have ended."""
         began = time.monotonic()
         jobs = {cleanup: cleanup.start() for cleanup in list(cleanups)}
         for cleanup, job in jobs.items():
             while not job.promise.is_done:
-                left_s = max(began, cleanup.progressed_at()) + CLEANUP_S - time.monotonic()
+                left_s = max(began, cleanup.progressed_at()) + patience_s - time.monotonic()
                 if left_s <= 0:
                     break
                 await job.promise.wait(left_s)
+        return all(job.promise.is_done for job in jobs.values())
 
     async def close(self) -> None:
         try:
