@@ -216,3 +216,20 @@ def a_stop_in_an_outage_waits_for_its_cursor_only_once(case: Case) -> None:
         close()
     # One wait lasts 5 seconds.
     assert time.monotonic() - began < 8
+
+
+def a_loop_ends_before_its_buffer_if_its_cursor_cannot_be_stored(case: Case) -> None:
+    case.client().stream(case.name).append(["a"] * 300)
+    proxy = case.proxied()[0]
+    records = case.client(proxy.url, timeout=1.5 * SECOND).stream(case.name).read(cursor="c", commit="next")
+    next(records)
+
+    # The open response goes on.
+    proxy.is_down = True
+    with raises("unavailable"):
+        for record in records:
+            assert record.offset < 299, "the loop has drained its buffer"
+            time.sleep(0.1)
+
+    proxy.is_down = False
+    records.leave_loop()

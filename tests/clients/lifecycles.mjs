@@ -86,6 +86,27 @@ const checks = {
     }
   },
 
+  async aHandlerThatNeverYieldsGoesOnWhileACommitHangs(name) {
+    await client.stream(name).append(Array(3).fill("a"));
+    let onEnd;
+    const atEnd = new Promise((resolve) => (onEnd = resolve));
+    const holdingCommits = async (address, request) => {
+      if (request.method === "PUT") await atEnd;
+      return fetch(address, request);
+    };
+
+    const times = [];
+    const blockUntilACommitIsDue = ({ offset }) => {
+      times.push(performance.now());
+      if (offset === 1) block(300);
+      if (offset === 2) onEnd();
+    };
+
+    const stream = new Client(url, { timeout, fetch: holdingCommits }).stream(name);
+    await stream.consume("c", blockUntilACommitIsDue, { follow: false });
+    assert.ok(times[2] - times[1] < 5000, "the handler has waited for the commit");
+  },
+
   async aReaderThatNeverYieldsLetsTimersRun(name) {
     await client.stream(name).append(Array(20).fill("a"));
     let hasFired = false;

@@ -419,6 +419,31 @@ async def a_quick_reader_goes_on_while_its_cursor_is_stored(name: str) -> None:
 
 
 @check
+async def a_handler_that_never_awaits_goes_on_while_a_commit_hangs(name: str) -> None:
+    client.stream(name).append(["a"] * 3)
+    is_at_end = threading.Event()
+    times: list[float] = []
+
+    def hold_commits(request: bytes) -> bytes:
+        if request.startswith(b"PUT"):
+            is_at_end.wait(PATIENCE_S)
+        return request
+
+    def block_until_a_commit_is_due(record: graven.Record) -> None:
+        times.append(time.monotonic())
+        if record.offset == 1:
+            time.sleep(0.3)
+        if record.offset == 2:
+            is_at_end.set()
+
+    proxy = Proxy(int(URL.rpartition(":")[2]))
+    proxy.rewrite = hold_commits
+    stream = graven.AsyncClient(proxy.url, timeout=PATIENCE_S).stream(name)
+    await stream.consume("c", block_until_a_commit_is_due, follow=False)
+    assert times[2] - times[1] < 5, "the handler has waited for the commit"
+
+
+@check
 async def a_reader_that_never_awaits_lets_timers_run(name: str) -> None:
     client.stream(name).append(["a"] * 20)
     fired = asyncio.Event()

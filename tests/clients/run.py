@@ -119,7 +119,11 @@ class Suite:
     def slow_paths(self, plain: Cluster, secured: Cluster) -> Checks:
         """Bursts that mostly wait, and so can run together."""
         checks = self.for_each_client(secured, bursts.slow_handshakes_fail_no_follower)
-        checks |= self.for_each_client(plain, handlers.a_stop_in_an_outage_waits_for_its_cursor_only_once)
+        checks |= self.for_each_client(
+            plain,
+            handlers.a_stop_in_an_outage_waits_for_its_cursor_only_once,
+            handlers.a_loop_ends_before_its_buffer_if_its_cursor_cannot_be_stored,
+        )
         return checks | self.for_each_client(plain, positions.a_wide_cursor_is_stored_together_and_in_full)
 
     def services(self, cluster: Cluster, rounds: int) -> None:

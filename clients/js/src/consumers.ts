@@ -14,6 +14,8 @@ import type { Query } from "./requests.js";
 
 /** Progress is stored after this delay, so that many records share one request. */
 const COMMIT_MS = 250;
+/** A pending commit gets this share of the time that a slow record has taken. */
+const COMMIT_SHARE = 0.1;
 
 export class StoringReader {
   readonly #done: ProgressByPartition = new Map();
@@ -27,6 +29,12 @@ export class StoringReader {
   #timer?: ReturnType<typeof setTimeout>;
   /** When the timer should fire; infinite once its commit is requested. */
   #due = Infinity;
+  /** The latest commit in the background, until it has ended. */
+  #pending?: Promise<void>;
+  /** The time of the first of the commits in a row that no node has answered. */
+  #failingSince?: number;
+  /** The error of the latest commit, once commits have failed for the client's timeout. */
+  #outage?: GravenError;
   #hasEnded = false;
 
   constructor(private readonly cursor: Cursor) {}
@@ -38,7 +46,10 @@ export class StoringReader {
         const deliveredAt = performance.now();
         yield this.#deliver(line);
         this.#onDone();
-        if (this.#isOverdue(deliveredAt)) await this.#commitOverdue();
+
+        const recordMs = performance.now() - deliveredAt;
+        if (recordMs > BUSY_MAX_MS) await this.#letCommitRun(recordMs);
+        if (this.#outage) throw this.#outage;
       }
       await this.#commit({ signal: this.#stop.signal });
     } finally {
@@ -67,7 +78,8 @@ export class StoringReader {
         if (result !== undefined) checkResult(await result);
 
         this.#onDone();
-        if (this.#isOverdue(deliveredAt)) await this.#commitOverdue();
+        const recordMs = performance.now() - deliveredAt;
+        if (recordMs > BUSY_MAX_MS) await this.#letCommitRun(recordMs);
       }
       await outlastOutages(() => this.#commit({ signal }), signal);
     } finally {
@@ -119,32 +131,50 @@ export class StoringReader {
     this.#giveUp.abort();
   }
 
-  /** If each record blocks the event loop for long, a commit in the background takes seconds. */
-  #isOverdue(deliveredAt: number): boolean {
-    const now = performance.now();
-    return now - deliveredAt > BUSY_MAX_MS && now >= this.#due;
-  }
-
-  async #commitOverdue(): Promise<void> {
-    await abortable(within(CLEANUP_MS, this.#commitScheduled()), this.#stop.signal);
+  /**
+   * Waits briefly for a pending commit, after a record that may have blocked the event loop. A
+   * commit needs many iterations of the loop, and would otherwise get only one between two records.
+   */
+  async #letCommitRun(recordMs: number): Promise<void> {
+    if (performance.now() >= this.#due) this.#startCommit();
+    if (this.#pending) await abortable(within(COMMIT_SHARE * recordMs, this.#pending), this.#stop.signal);
   }
 
   #scheduleCommit(): void {
     if (this.#timer) return;
 
     this.#due = performance.now() + COMMIT_MS;
-    this.#timer = setTimeout(() => void this.#commitScheduled(), COMMIT_MS);
+    this.#timer = setTimeout(() => this.#startCommit(), COMMIT_MS);
   }
 
-  async #commitScheduled(): Promise<void> {
+  #startCommit(): void {
     clearTimeout(this.#timer);
     this.#due = Infinity;
+    const pending = this.#commitInBackground().finally(() => {
+      if (this.#pending === pending) this.#pending = undefined;
+    });
+    this.#pending = pending;
+  }
+
+  async #commitInBackground(): Promise<void> {
     try {
       await this.#commitBestEffort();
+      this.#failingSince = this.#outage = undefined;
     } catch (error) {
-      if (isOutage(error) || (error instanceof GravenError && error.isTemporary)) this.#maybeRetry();
+      if (error instanceof GravenError && error.isTemporary) this.#onUnanswered(error);
+      else if (isOutage(error)) this.#maybeRetry();
       else this.#stop.abort(error);
     }
+  }
+
+  /** One failure is no outage: the commit may have timed out because the event loop was blocked. */
+  #onUnanswered({ message }: GravenError): void {
+    const now = performance.now();
+    this.#failingSince ??= now;
+    if (now - this.#failingSince >= this.cursor.timeoutMs) {
+      this.#outage = new GravenError("unavailable", `the cursor cannot be stored: ${message}`);
+    }
+    this.#maybeRetry();
   }
 
   #maybeRetry(): void {

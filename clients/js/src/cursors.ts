@@ -46,6 +46,10 @@ export class Cursor {
     this.#path = `/v1/cursors/${segment(name)}`;
   }
 
+  get timeoutMs(): number {
+    return this.#nodes.timeoutMs;
+  }
+
   /**
    * Creates the cursor where it is missing, and returns the lines after it. `onSkipped` is called
    * for trimmed records that the read skips, after all earlier lines were consumed.

@@ -27,6 +27,8 @@ COMMIT_S = 0.25
 OUTAGE_PAUSE_S = 0.25
 # A batch waits this long for more records. That fills it from a backlog, and hardly delays a live record.
 BATCH_WAIT_S = 0.02
+# A pending commit gets this share of the time that a slow record has taken.
+COMMIT_SHARE = 0.1
 
 
 class StoringReader(CursorReader):
@@ -37,6 +39,8 @@ class StoringReader(CursorReader):
         self._cleanup: Cleanup | None = None
         # The transport with a commit that is scheduled and has not begun.
         self._scheduled_on: Transport | None = None
+        # The error of the latest commit, if no node has answered it within the timeout.
+        self._outage: Error | None = None
 
     def leave_loop(self) -> None:
         if self._cleanup:
@@ -53,10 +57,17 @@ class StoringReader(CursorReader):
             self._check_process()
             self._schedule_commit(self._core.transport())
 
-    async def _commit_if_overdue(self) -> None:
-        """If each record blocks the event loop for long, a commit in the background would take many seconds."""
-        if self._cleanup and self._cleanup.is_overdue:
-            await self._cleanup.finish()
+    async def _let_commit_run(self, record_s: float) -> None:
+        """Waits briefly for a pending commit, after a record that may have blocked the event loop for `record_s`.
+
+        A commit needs many iterations of the loop, and would otherwise get only a few between two records.
+        """
+        if not (self._cleanup and self._transport and self._transport.runtime.can_suspend):
+            return
+
+        pending = self._cleanup.start().promise if self._cleanup.is_overdue else self._cursor.last_turn
+        if pending:
+            await pending.wait(COMMIT_SHARE * record_s)
 
     def _schedule_commit(self, transport: Transport) -> None:
         if self._scheduled_on is not transport:
@@ -74,11 +85,13 @@ class StoringReader(CursorReader):
         try:
             await self._cursor.store(transport, targets)
         except Error as error:
+            self._outage = error if error.is_temporary else None
             if not (error.is_temporary or _is_outage(error)):
                 self._fail(error)
             elif not self._is_closed:
                 self._schedule_commit(transport)
             raise
+        self._outage = None
 
 
 class PullingReader(StoringReader):
@@ -95,14 +108,23 @@ class PullingReader(StoringReader):
         if self._delivered:
             self._on_passed(self._delivered.partition or 0, self._delivered)
             self._delivered = None
-            if time.monotonic() - self._delivered_at > BUSY_MAX_S:
-                await self._commit_if_overdue()
+            if (record_s := time.monotonic() - self._delivered_at) > BUSY_MAX_S:
+                await self._let_commit_run(record_s)
+        if self._outage:
+            await self._check_outage()
 
         self._delivered = await super().next()
         self._delivered_at = time.monotonic()
         if not self._delivered:
             await self._commit(self._core.transport())
         return self._delivered
+
+    async def _check_outage(self) -> None:
+        """Raises unless another commit succeeds. The last one may have timed out because the event loop was blocked."""
+        if self._cleanup:
+            await self._cleanup.finish()
+        if outage := self._outage:
+            raise Error("unavailable", f"the cursor cannot be stored: {outage.message}")
 
 
 class Consumer(StoringReader):
@@ -120,8 +142,8 @@ class Consumer(StoringReader):
 
                 for done in records or (record,):
                     self._on_passed(done.partition or 0, done)
-                if time.monotonic() - began > BUSY_MAX_S:
-                    await self._commit_if_overdue()
+                if (record_s := time.monotonic() - began) > BUSY_MAX_S:
+                    await self._let_commit_run(record_s)
 
             transport = self._core.transport()
             await _outlast_outages(transport, functools.partial(self._commit, transport))

@@ -46,6 +46,8 @@ class Cursor:
         self.path = f"/v1/cursors/{segment(name)}"
         # The time of the latest confirmed move.
         self.moved_at = 0.0
+        # The result of the latest call of `in_turn`.
+        self.last_turn: Promise[Any] | None = None
         self._name = name
         self._target = target
         self._stream_id: str | None = None
@@ -54,7 +56,6 @@ class Cursor:
         self._sent: ProgressByPartition = {}
         self._stored: dict[int, int] = {}
         self._mutex = threading.Lock()
-        self._last_turn: Promise[Any] | None = None
 
     async def open(self, transport: Transport, start: Json) -> list[int]:
         """Creates the cursor where it is missing, and returns its offsets."""
@@ -85,9 +86,9 @@ class Cursor:
                 raise Error("unavailable", "the client has stopped during the commit", "unknown") from None
 
         with self._mutex:
-            earlier = self._last_turn
+            earlier = self.last_turn
             job = transport.runtime.spawn(run)
-            self._last_turn = job.promise
+            self.last_turn = job.promise
 
         await job.promise.wait()
         return job.promise.result()
