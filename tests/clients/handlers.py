@@ -68,6 +68,26 @@ def a_handlers_exception_ends_consume_and_its_records_come_again(case: Case) -> 
 
 
 @scenario
+def the_cursor_of_a_work_queue_is_refused_before_any_record(case: Case) -> None:
+    client = case.client()
+    topic = case.topic(client)
+    plain, queue = client.topic(case.name, 0), client.topic(case.name, 2)
+    plain.append("a")
+    queue.append(["b", "c"])
+    next(queue.work("c")).ack()
+
+    collector, handler = handler_of(case)
+    for source in (topic, queue):
+        with raises("forbidden"):
+            source.consume("c", handler, follow=False)
+        with raises("forbidden"):
+            unread(source)
+
+    plain.consume("c", handler, follow=False)
+    assert collector.calls == ["a"]
+
+
+@scenario
 def consume_skips_trimmed_records_only_if_asked_to(case: Case) -> None:
     client = case.client()
     topic = case.topic(client)

@@ -69,6 +69,7 @@ export class Cursor {
     found.forEach((offset, at) => {
       if (offset !== null) this.#stored.set(Number(this.target.partition ?? at), offset);
     });
+    await this.#checkMovable(limits);
 
     const offsets = found.map((offset) => offset ?? 0);
     const start = wholeTopic(this.target) === undefined ? { from: offsets[0] } : { offsets: offsets.join(",") };
@@ -116,13 +117,16 @@ export class Cursor {
     const pending = this.#behind(targets);
     const moves = new Transaction();
     for (const [partition, { offset }] of pending) {
-      const stream = partitionName(this.target.stream ?? this.target.topic, partition);
-      moves.advance(stream, this.name, offset, { expect: this.#offsetIn(partition) });
+      moves.advance(this.#streamName(partition), this.name, offset, { expect: this.#offsetIn(partition) });
     }
 
     const committed = await this.writer.commit([...transaction.lines, ...moves.lines]);
     for (const [partition, { offset }] of pending) this.#stored.set(partition, offset);
     return committed;
+  }
+
+  #streamName(partition: number): string {
+    return partitionName(this.target.stream ?? this.target.topic, partition);
   }
 
   #offsetIn(partition: number): number {
@@ -131,6 +135,33 @@ export class Cursor {
 
   #behind(targets: ProgressByPartition): [number, Progress][] {
     return [...targets].filter(([partition, { offset }]) => offset > this.#offsetIn(partition));
+  }
+
+  /** Throws `forbidden` if workers use the cursor. Otherwise only its first move would tell. */
+  async #checkMovable(limits: Limits): Promise<void> {
+    if (!(await this.#mayBeQueue(limits))) return;
+
+    // Workers may use only other partitions, so a move that changes nothing decides.
+    for (const [partition, offset] of this.#stored) {
+      try {
+        await this.#put(partition, offset, limits);
+      } catch (error) {
+        if (!(error instanceof GravenError) || error.code === "forbidden" || error.isTemporary) throw error;
+      }
+    }
+  }
+
+  /** Asks about all partitions in one request. True also if the node refuses to tell. */
+  async #mayBeQueue(limits: Limits): Promise<boolean> {
+    const path = `/v1/groups/${segment(this.name)}`;
+    const query = { topic: this.#streamName(Number(this.target.partition ?? 0)) };
+    try {
+      const group = await this.#nodes.send({ method: "GET", path, query, ...limits });
+      return group.json<{ kind: string }>(["kind"]).kind === "queue";
+    } catch (error) {
+      if (!(error instanceof GravenError) || error.isTemporary) throw error;
+      return true;
+    }
   }
 
   /** Throws if a drop or a restore has lost the record. A transaction has no ids of streams. */
@@ -158,23 +189,27 @@ export class Cursor {
   }
 
   async #advance(partition: number, progress: Progress, limits: Limits): Promise<void> {
-    const query: Query = { ...this.target, expect: this.#offsetIn(partition), stream_id: this.#streamId };
-    if ("topic" in query) query.partition = partition;
-
     const { offset, id } = progress;
-    const request = { method: "PUT", path: this.#path, query, writes: true, ...limits };
     this.#sent.set(partition, progress);
     try {
       // With the id, the cursor does not pass other records if a restore has lost the handled ones.
-      await this.#nodes.send({ ...request, body: id ?? String(offset) });
+      await this.#put(partition, id ?? offset, limits);
     } catch (error) {
       // Nodes of 0.1.8 take only an offset.
       if (!hasCode(error, "usage") || id === undefined) throw error;
-      await this.#nodes.send({ ...request, body: String(offset) });
+      await this.#put(partition, offset, limits);
     }
     this.#sent.delete(partition);
     this.#stored.set(partition, offset);
     this.movedAt = performance.now();
+  }
+
+  async #put(partition: number, offsetOrId: number | string, limits: Limits): Promise<void> {
+    const query: Query = { ...this.target, expect: this.#offsetIn(partition), stream_id: this.#streamId };
+    if ("topic" in query) query.partition = partition;
+
+    const body = String(offsetOrId);
+    await this.#nodes.send({ method: "PUT", path: this.#path, query, body, writes: true, ...limits });
   }
 }
 

@@ -70,6 +70,19 @@ class Cursor:
         self._stored = {partition: offset for partition, offset in numbered if offset is not None}
         return [offset or 0 for offset in found]
 
+    async def check_movable(self, transport: Transport) -> None:
+        """Raises `forbidden` if workers use the cursor. Otherwise only its first move would tell."""
+        if not await self._may_be_queue(transport):
+            return
+
+        # Workers may use only other partitions, so a move that changes nothing decides.
+        for partition, offset in self._stored.items():
+            try:
+                await self._put(transport, partition, offset)
+            except Error as error:
+                if error.code == "forbidden" or error.is_temporary:
+                    raise
+
     def has_passed(self, record: Record) -> bool:
         return self._stored.get(record.partition or 0, 0) > record.offset
 
@@ -126,18 +139,32 @@ class Cursor:
             raise Error("conflict", f"the record {last.id} is already committed, so its transaction is refused")
         await self._check_history(writer.transport, last)
 
-        name = self._target.get("stream") or self._target["topic"]
         offsets = {partition: targets[partition].offset for partition in self._behind(targets)}
         moves = Transaction()
         for partition, offset in offsets.items():
-            moves.advance(partition_name(name, partition), self._name, offset, expect=self._stored.get(partition, 0))
+            moves.advance(self._stream_name(partition), self._name, offset, expect=self._stored.get(partition, 0))
 
         committed = await writer.commit([*transaction._lines, *moves._lines])
         self._stored.update(offsets)
         return committed
 
+    def _stream_name(self, partition: int) -> str:
+        return partition_name(self._target.get("stream") or self._target["topic"], partition)
+
     def _behind(self, targets: ProgressByPartition) -> list[int]:
         return [number for number, progress in targets.items() if progress.offset > self._stored.get(number, 0)]
+
+    async def _may_be_queue(self, transport: Transport) -> bool:
+        """Asks about all partitions in one request. True also if the node refuses to tell."""
+        path = f"/v1/groups/{segment(self._name)}"
+        query = {"topic": self._stream_name(self._target.get("partition") or 0)}
+        request = Request("GET", path, query, lambda group: bool(group.json()["kind"] == "queue"), is_read=True)
+        try:
+            return await transport.send(request)
+        except Error as error:
+            if error.is_temporary:
+                raise
+            return True
 
     async def _check_history(self, transport: Transport, last: Record) -> None:
         """Raises if a drop or a restore has lost the record. A transaction names its streams without their ids."""
@@ -157,23 +184,22 @@ class Cursor:
         self._stored[partition] = found[0]
 
     async def _advance(self, transport: Transport, partition: int, progress: Progress) -> None:
-        query = {**self._target, "stream_id": self._stream_id, "expect": self._stored[partition]}
-        if "topic" in query:
-            query["partition"] = partition
-
-        async def put(body: object) -> None:
-            await transport.send(Request("PUT", self.path, query, lambda _: None, str(body).encode(), writes=True))
-
         try:
             # With the id, the cursor does not pass other records if a restore has lost the handled ones.
-            await put(progress.record_id or progress.offset)
+            await self._put(transport, partition, progress.record_id or progress.offset)
         except Error as error:
             # Nodes of 0.1.8 take only an offset.
             if error.code != "usage" or not progress.record_id:
                 raise
-            await put(progress.offset)
+            await self._put(transport, partition, progress.offset)
         self._stored[partition] = self._sent.pop(partition).offset
         self.moved_at = time.monotonic()
+
+    async def _put(self, transport: Transport, partition: int, offset_or_id: int | str) -> None:
+        query = {**self._target, "stream_id": self._stream_id, "expect": self._stored[partition]}
+        if "topic" in query:
+            query["partition"] = partition
+        await transport.send(Request("PUT", self.path, query, lambda _: None, str(offset_or_id).encode(), writes=True))
 
 
 class CursorReader(Reader[Record]):
@@ -212,6 +238,7 @@ class CursorReader(Reader[Record]):
                 raise
             offsets = await self._cursor.open(transport, {"from": query["from"], "skip_trimmed": True})
             self._report(error)
+        await self._cursor.check_movable(transport)
 
         if "topic" in query and query["partition"] is None:
             query.update({"from": None, "offsets": ",".join(map(str, offsets))})
