@@ -212,6 +212,23 @@ const checks = {
     assert.deepEqual(await unread("c"), ["a", "b", "c"]);
   },
 
+  async thePromisesInAHandlersArrayAreAwaited(name) {
+    const stream = client.stream(name);
+    await stream.append(["1", "2", "bad", "3"]);
+    const parsed = [];
+    const parse = async ({ text }) => {
+      await new Promise((resume) => setTimeout(resume));
+      parsed.push(JSON.parse(text));
+    };
+
+    const consuming = stream.consume("c", (records) => records.map(parse), { batch: 2, follow: false });
+    await assert.rejects(consuming, SyntaxError);
+
+    const unread = await all(stream.read({ cursor: "c", commit: "manual" }));
+    assert.deepEqual(parsed.slice(0, 2), [1, 2]);
+    assert.ok(unread.some(({ text }) => text === "bad"));
+  },
+
   async aThrownValueWithoutTextFailsItsTask(name) {
     await client.stream(name).append("a");
     const thrown = Object.create(null);

@@ -215,6 +215,32 @@ def a_handler_whose_body_would_not_run_is_refused(name: str) -> None:
 
 
 @check
+def the_futures_of_a_handler_are_waited_for(name: str) -> None:
+    client.stream(name).append(["1", "bad"])
+
+    def parse(record: graven.Record) -> int:
+        return int(record.text)
+
+    def consume_async(cursor: str, handler: Callable[[Any], object], **options: Any) -> None:
+        asyncio.run(async_client.stream(name).consume(cursor, handler, **options))
+
+    with ThreadPoolExecutor(2) as pool:
+        handlers: list[tuple[Callable[[Any], object], str]] = [
+            (lambda records: pool.submit(parse, records[0]), "'bad'"),
+            (lambda records: [pool.submit(parse, record) for record in records], "'bad'"),
+            (lambda records: pool.map(parse, records), "list(...)"),
+            (lambda records: map(parse, records), "list(...)"),
+        ]
+        consumers: list[Callable[..., None]] = [client.stream(name).consume, consume_async]
+        for consume, (handler, words) in itertools.product(consumers, handlers):
+            try:
+                consume("c", handler, batch=1, follow=False)
+            except (ValueError, TypeError) as error:
+                assert words in str(error), error
+            assert unread(name) == ["bad"]
+
+
+@check
 async def a_cancel_scope_releases_the_task_and_the_lock(name: str) -> None:
     await async_client.stream(name).append("a")
     with anyio.CancelScope() as scope:

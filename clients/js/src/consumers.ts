@@ -75,7 +75,8 @@ export class StoringReader {
         signal.throwIfAborted();
         const deliveredAt = performance.now();
         const result = handler(input as never);
-        if (result !== undefined) checkResult(await result);
+        const outcome = result === undefined ? undefined : await result;
+        if (typeof outcome === "object") await finishWork(outcome);
 
         this.#onDone();
         const recordMs = performance.now() - deliveredAt;
@@ -198,9 +199,20 @@ export class StoringReader {
   }
 }
 
-/** The call of a generator function does not run its body, so its records would be lost. */
-function checkResult(result: unknown): void {
-  if (typeof result === "object" && /^\[object (Async)?Generator]$/.test(Object.prototype.toString.call(result))) {
-    throw new TypeError("the handler of `consume` must not be a generator");
+/**
+ * Waits for all promises in an array that a handler has returned, and throws the first one's error.
+ * Refuses a generator or a lazy iterator, whose work would never run.
+ */
+async function finishWork(outcome: object | null): Promise<void> {
+  if (Array.isArray(outcome)) {
+    for (const settled of await Promise.allSettled(outcome.filter(isThenable))) {
+      if (settled.status === "rejected") throw settled.reason;
+    }
+  } else if (/^\[object ((Async)?Generator|Iterator Helper)]$/.test(Object.prototype.toString.call(outcome))) {
+    throw new TypeError("the handler of `consume` must not be a generator or return a lazy iterator");
   }
+}
+
+function isThenable(item: unknown): boolean {
+  return typeof (item as Partial<PromiseLike<unknown>> | null | undefined)?.then === "function";
 }

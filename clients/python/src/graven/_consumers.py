@@ -5,12 +5,11 @@ A record is delivered, then done, then stored. Only the step from delivered to d
 
 import contextlib
 import functools
-import inspect
 import time
 from collections.abc import Callable
-from types import CoroutineType
 from typing import Any
 
+from . import _handlers
 from ._client import ClientCore
 from ._cursors import Cursor, CursorReader, Progress
 from ._feeds import Feed
@@ -137,8 +136,8 @@ class Consumer(StoringReader):
                 records = None if batch is None else await self._fill_batch(record, batch)
                 began = time.monotonic()
                 result = handler(records.copy() if records else record)
-                if result is not None and _must_await(result, can_suspend):
-                    await result
+                if result is not None:
+                    await _handlers.finish(result, can_suspend)
 
                 for done in records or (record,):
                     self._on_passed(done.partition or 0, done)
@@ -176,20 +175,6 @@ class Consumer(StoringReader):
                     break
                 records.append(item)
         return records
-
-
-def _must_await(result: object, can_suspend: bool) -> bool:
-    """Whether the handler's result is awaitable. Raises if the handler's body would never run."""
-    if type(result) is not CoroutineType and not inspect.isawaitable(result):
-        if inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise TypeError("the handler of `consume` must not be a generator")
-        return False
-
-    if not can_suspend:
-        if inspect.iscoroutine(result):
-            result.close()
-        raise TypeError("the handler has returned an awaitable, which Client cannot await; use AsyncClient")
-    return True
 
 
 async def _outlast_outages(transport: Transport, action: Action[T]) -> T:
