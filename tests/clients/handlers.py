@@ -1,7 +1,8 @@
 """Scenarios of `consume`, and of reads that say how they commit."""
 
+import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from nodes import PATIENCE_S, wait_for
@@ -20,6 +21,30 @@ def handler_of(case: Case, fails_at: str | None = None) -> tuple[Any, dict[str, 
 
 def unread(source: Any) -> list[str]:
     return texts(source.read(cursor="c", commit="manual"))
+
+
+@contextlib.contextmanager
+def says(code: str, words: str) -> Iterator[None]:
+    try:
+        yield
+    except ClientError as error:
+        assert error.code == code and words in str(error), error
+    else:
+        raise AssertionError(f"no error {code}")
+
+
+@scenario
+def a_cursor_needs_a_name_and_a_stream_or_topic(case: Case) -> None:
+    client = case.client()
+    handler = handler_of(case)[1]
+    for source in (client.log(), client.prefix(case.name)):
+        with says("usage", "client.stream("):
+            source.consume("c", handler)
+
+    with says("TypeError", "the cursor must be a string"):
+        client.stream(case.name).consume(5, handler)
+    with says("TypeError", "the cursor must be a string"):
+        next(client.stream(case.name).read(cursor=5, commit="next"))
 
 
 @scenario
@@ -201,6 +226,30 @@ def a_cursor_does_not_pass_a_record_whose_transaction_was_refused(case: Case) ->
     with raises("conflict"):
         rivals[1].commit(thirds[1], transaction=copying(thirds[1]))
     assert (proxy.faults, texts(output.read()), unread(source)) == (1, list("abc"), ["d"])
+
+
+@scenario
+def a_manual_read_ends_when_another_reader_has_moved_its_cursor(case: Case) -> None:
+    source = case.client().stream(case.name)
+    source.append(list("abcd"))
+    records = source.read(cursor="c", commit="manual")
+    first, second, third = next(records), next(records), next(records)
+
+    # A conflict in the program's own line does not end the read.
+    with raises("conflict"):
+        records.commit(first, transaction=case.graven.Transaction().expect(case.name, 0))
+    with says("usage", "commit that one first"):
+        records.commit(second)
+    records.commit(first)
+
+    rival = source.read(cursor="c", commit="manual")
+    rival.commit(next(rival))
+    with raises("conflict"):
+        records.commit(second, transaction=case.graven.Transaction().put(case.name, "output"))
+    with says("conflict", "begin a new one"):
+        records.commit(third)
+    with raises("conflict"):
+        next(records)
 
 
 @scenario

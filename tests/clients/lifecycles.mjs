@@ -212,6 +212,16 @@ const checks = {
     assert.deepEqual(await unread("c"), ["a", "b", "c"]);
   },
 
+  async misplacedOptionsAreNamed(name) {
+    const stream = client.stream(name);
+    await stream.append("a");
+    const records = stream.read({ cursor: "c", commit: "manual" });
+    const [record] = await all(records);
+
+    await assert.rejects(records.commit(record, new Transaction()), /commit\(record, { transaction }\)/);
+    await assert.rejects(stream.consume("c", () => undefined, { signal: new AbortController() }), /controller\.signal/);
+  },
+
   async thePromisesInAHandlersArrayAreAwaited(name) {
     const stream = client.stream(name);
     await stream.append(["1", "2", "bad", "3"]);

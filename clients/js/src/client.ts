@@ -351,6 +351,10 @@ export class Stream {
   #cursor(name: string): Cursor {
     // Otherwise `null` or `undefined` would become a name.
     if (typeof name !== "string") throw new TypeError("the name of the cursor must be a string");
+    if (!("stream" in this.target || "topic" in this.target)) {
+      const message = "a prefix or the log has no cursor; use `client.stream(..)` or `client.topic(..)`";
+      throw new GravenError("usage", message);
+    }
     return new Cursor(this.#writer, this.target, name);
   }
 

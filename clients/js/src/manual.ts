@@ -30,8 +30,8 @@ export class ManualReader {
   readonly #deliveries = new WeakMap<StoredRecord, Delivery>();
   /** By the number of the record. Nothing passes that record until it is committed again. */
   readonly #refusals = new Map<number, GravenError>();
-  /** The error of a transaction with an unknown outcome. The cursor's offsets are unknown too. */
-  #uncertainty?: GravenError;
+  /** The error of a commit after which this reader no longer knows where the cursor is. */
+  #failure?: GravenError;
 
   constructor(private readonly cursor: Cursor) {}
 
@@ -44,12 +44,15 @@ export class ManualReader {
       this.#deliveries.set(record, { number: ++number, page: this.#page, stepCount: this.#page.steps.length });
       yield record;
 
-      if (this.#uncertainty) throw this.#uncertainty;
+      if (this.#failure) throw this.#failure;
       for (const refusal of this.#refusals.values()) throw refusal;
     }
   }
 
   async commit(record: StoredRecord, options: CommitOptions): Promise<Committed | undefined> {
+    if (options instanceof Transaction) {
+      throw new TypeError("pass the transaction as an option: `commit(record, { transaction })`");
+    }
     checkOptions(options, ["transaction", "signal"]);
     const { transaction, signal } = options;
     const delivery = this.#deliveries.get(record);
@@ -72,9 +75,9 @@ export class ManualReader {
   }
 
   async #store(record: StoredRecord, delivery: Delivery, transaction?: Transaction): Promise<Committed | undefined> {
-    if (this.#uncertainty) {
-      const { code, message } = this.#uncertainty;
-      throw new GravenError(code, `an earlier commit has ended this read: ${message}`);
+    if (this.#failure) {
+      const { code, message } = this.#failure;
+      throw new GravenError(code, `an earlier commit has ended this read, so begin a new one: ${message}`);
     }
     for (const [number, refusal] of this.#refusals) {
       if (number >= delivery.number) continue;
@@ -85,23 +88,35 @@ export class ManualReader {
 
     const targets = replay(delivery.page, delivery.stepCount);
     let committed;
-    if (transaction) {
-      committed = await this.cursor.storeWith(targets, record, transaction).catch((error: unknown) => {
-        if (error instanceof GravenError) this.#onFailedTransaction(record, delivery, error);
-        throw error;
-      });
-    } else {
-      await this.cursor.store(targets, {});
+    try {
+      if (transaction) committed = await this.cursor.storeWith(targets, record, transaction);
+      else await this.cursor.store(targets, {});
+    } catch (error) {
+      if (error instanceof GravenError) this.#onFailedCommit(record, delivery, transaction, error);
+      throw error;
     }
 
     this.#refusals.delete(delivery.number);
     return committed;
   }
 
-  #onFailedTransaction(record: StoredRecord, { number }: Delivery, error: GravenError): void {
-    if (error.outcome === "unknown") this.#uncertainty = error;
-    else if (!this.cursor.hasPassed(record)) this.#refusals.set(number, error);
+  #onFailedCommit(
+    record: StoredRecord,
+    { number }: Delivery,
+    transaction: Transaction | undefined,
+    error: GravenError,
+  ): void {
+    const isUncertain = transaction && error.outcome === "unknown";
+    if (!isUncertain && this.cursor.hasPassed(record)) return;
+
+    if (isUncertain || isConflictOfCursor(error, transaction)) this.#failure = error;
+    else if (transaction) this.#refusals.set(number, error);
   }
+}
+
+/** Whether the cursor's move has failed, and not one of the program's lines, which come first. */
+function isConflictOfCursor({ code, details }: GravenError, transaction: Transaction | undefined): boolean {
+  return code === "conflict" && Number(details.line ?? Infinity) > (transaction?.lines.length ?? 0);
 }
 
 function replay({ before, steps }: Page, stepCount: number): ProgressByPartition {

@@ -415,4 +415,10 @@ export function randomId(): string {
 export function checkOptions(options: object, known: string[]): void {
   const unknown = typeof options === "object" ? Object.keys(options).find((name) => !known.includes(name)) : options;
   if (unknown !== undefined) throw new TypeError(`"${unknown}" is none of the options ${known.join(", ")}`);
+
+  // A signal of another realm or of a polyfill is no instance of `AbortSignal`.
+  const { signal } = Object(options) as { signal?: Partial<AbortSignal> };
+  if (signal && typeof signal.throwIfAborted !== "function") {
+    throw new TypeError("`signal` must be an AbortSignal, such as `controller.signal`");
+  }
 }

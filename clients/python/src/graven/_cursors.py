@@ -43,6 +43,11 @@ ProgressByPartition = dict[int, Progress]
 
 class Cursor:
     def __init__(self, target: Json, name: str) -> None:
+        if not isinstance(name, str):
+            raise TypeError("the name of the cursor must be a string")
+        if "stream" not in target and "topic" not in target:
+            raise Error("usage", "a prefix or the log has no cursor; use `client.stream(..)` or `client.topic(..)`")
+
         self.path = f"/v1/cursors/{segment(name)}"
         # The time of the latest confirmed move.
         self.moved_at = 0.0

@@ -1,6 +1,7 @@
 """The reader of `commit="manual"`, whose cursor moves only when the program commits a record."""
 
 import functools
+import math
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -45,8 +46,6 @@ class ManualReader(CursorReader):
         self._delivered_count = 0
         # The refusals of transactions, by the number of their record. Nothing passes it until it is committed again.
         self._refusals: dict[int, Error] = {}
-        # The error of a transaction with an unknown outcome. After it, the cursor's offsets are unknown too.
-        self._uncertainty: Error | None = None
 
     async def next(self) -> Record | None:
         self._check_process()
@@ -79,8 +78,8 @@ class ManualReader(CursorReader):
     async def _store(
         self, writer: Writer, record: Record, delivery: _Delivery, transaction: Transaction | None
     ) -> Committed | None:
-        if self._uncertainty:
-            raise Error(self._uncertainty.code, f"an earlier commit has ended this read: {self._uncertainty.message}")
+        if failure := self._failure:
+            raise Error(failure.code, f"an earlier commit has ended this read, so begin a new one: {failure.message}")
         for number, refusal in self._refusals.items():
             if number < delivery.number:
                 problem = "the transaction of an earlier record was refused; commit that one first"
@@ -88,24 +87,36 @@ class ManualReader(CursorReader):
 
         targets = delivery.page.progress_after(delivery.step_count)
         committed = None
-        if transaction is None:
-            await self._cursor.store(writer.transport, targets)
-        else:
-            try:
+        try:
+            if transaction is None:
+                await self._cursor.store(writer.transport, targets)
+            else:
                 committed = await self._cursor.store_with(writer, targets, record, transaction)
-            except Error as error:
-                self._on_failed_transaction(record, delivery, error)
-                raise
+        except Error as error:
+            self._on_failed_commit(record, delivery, transaction, error)
+            raise
 
         self._refusals.pop(delivery.number, None)
         return committed
 
-    def _on_failed_transaction(self, record: Record, delivery: _Delivery, error: Error) -> None:
-        if error.outcome == "unknown":
-            self._uncertainty = error
+    def _on_failed_commit(
+        self, record: Record, delivery: _Delivery, transaction: Transaction | None, error: Error
+    ) -> None:
+        is_uncertain = transaction is not None and error.outcome == "unknown"
+        if not is_uncertain and self._cursor.has_passed(record):
+            return
+
+        if is_uncertain or _is_conflict_of_cursor(error, transaction):
+            # This reader no longer knows where the cursor is.
             self._fail(error)
-        elif not self._cursor.has_passed(record):
+        elif transaction is not None:
             self._refusals[delivery.number] = error
+
+
+def _is_conflict_of_cursor(error: Error, transaction: Transaction | None) -> bool:
+    """Whether the cursor's move has failed, and not one of the program's lines, which come first."""
+    line: float = error.details.get("line", math.inf)
+    return error.code == "conflict" and line > (0 if transaction is None else len(transaction._lines))
 
 
 async def commit(source: Source[Record], record: Record, transaction: Transaction | None) -> Committed | None:
