@@ -182,6 +182,27 @@ def an_interrupt_ends_consume_and_stores_what_was_done(name: str) -> None:
 
 
 @check
+def closing_its_client_ends_consume_in_another_thread(name: str) -> None:
+    client.stream(name).append(["a", "b", "c"])
+    own = graven.Client(URL, timeout=PATIENCE_S)
+    is_at_b = threading.Event()
+    is_closed = threading.Event()
+
+    def wait_at_b(record: graven.Record) -> None:
+        if record.text == "b":
+            is_at_b.set()
+            is_closed.wait(PATIENCE_S)
+
+    with ThreadPoolExecutor(1) as pool:
+        consuming = pool.submit(own.stream(name).consume, "c", wait_at_b)
+        assert is_at_b.wait(PATIENCE_S)
+        own.close()
+        is_closed.set()
+        assert isinstance(consuming.exception(PATIENCE_S), graven.Error)
+    assert unread(name) == ["b", "c"]
+
+
+@check
 async def a_cancelled_consume_stores_what_was_done(name: str) -> None:
     client.stream(name).append(["a", "b", "c"])
     is_at_b = asyncio.Event()
