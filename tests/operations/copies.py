@@ -288,13 +288,13 @@ def use_mixed_copies(
 def move_by_the_manual(log: Log, random: Random) -> None:
     site = log.site
     name = random.choice(site.names)
-    steps = blocks("operate/members.md", "Move a node's files")
-    first, second, switch, start = (step.replace("n2", name).replace("/mnt/new", "new") for step in steps)
+    steps = blocks("operate/members.md", "To another disk")
+    first, second, switch = (step.replace("n2", name).replace("/mnt/new", "new") for step in steps)
     site.must("mkdir new; mount -t tmpfs none new")
 
     site.run(first.replace("/var/lib/graven", "hosts"))
     write_and_trim(log, random)
-    for step in second, switch, start:
+    for step in second, switch:
         site.type(step)
     log.check()
 
@@ -314,7 +314,7 @@ def move_to_another_host(log: Log, random: Random) -> None:
         step = step.replace("log-4:/var/lib/graven", directory).replace("n2", name)
         return step.replace("log-2", old_host).replace("log-4", new_host)
 
-    first, second, start, announce = blocks("operate/members.md", "Move a node to another host")
+    first, second, start, announce = blocks("operate/members.md", "To another host")
     site.must("mkdir arrived")
     site.run(adapted(first, "arrived").replace("/var/lib/graven", "hosts"))
     write_and_trim(log, random)

@@ -39,7 +39,7 @@ def advised(text: str, start: str) -> str:
 
 def blocks(page: str, heading: str) -> list[str]:
     """The shell blocks of one section of the manual."""
-    section = (MANUAL / page).read_text().split(f"# {heading}\n")[1].split("\n## ")[0]
+    section = (MANUAL / page).read_text().split(f"# {heading}\n")[1].split("\n##")[0]
     return re.findall(r"```sh\n(.*?) *```", section, re.DOTALL)
 
 
