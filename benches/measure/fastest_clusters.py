@@ -125,11 +125,16 @@ class Graven(Cluster):
     """The first variant has a task for each record, and the second has one task that keeps the window."""
 
     source: Process
+    settings: tuple[str, ...] = ()
+
+    def wrapper(self) -> Command:
+        """The command that precedes each node's."""
+        return []
 
     def init(self) -> Path:
         addresses = [f"--node=n{node}=127.0.0.1:{self.port + 10 * (node - 1)}" for node in (1, 2, 3)]
-        segments = f"--set=wal.segment_bytes={self.bench.segment_mib()}M"
-        output([self.bench.program("graven"), "init", "--dir", self.home / "nodes", segments, *addresses])
+        settings = [f"--set={it}" for it in (f"wal.segment_bytes={self.bench.segment_mib()}M", *self.settings)]
+        output([self.bench.program("graven"), "init", "--dir", self.home / "nodes", *settings, *addresses])
         return self.home / "nodes"
 
     def run(self, variant: Variant, load: Load, milliseconds: int) -> Result:
@@ -142,7 +147,7 @@ class Embedded(Graven):
     def start(self) -> None:
         nodes = self.init()
         for node in (1, 2, 3):
-            self.spawn([self.bench.program("embedded"), "graven", nodes, str(node), str(self.port)])
+            self.spawn([*self.wrapper(), self.bench.program("embedded"), "graven", nodes, str(node), str(self.port)])
 
     def select(self, variant: Variant) -> None:
         self.source = self.nodes()[0]
@@ -154,10 +159,18 @@ class Daemons(Graven):
     def start(self) -> None:
         nodes = self.init()
         for node in (1, 2, 3):
-            self.spawn([self.bench.program("graven"), "start", "-q", "--config", nodes / f"n{node}/graven.toml"])
+            config = nodes / f"n{node}/graven.toml"
+            self.spawn([*self.wrapper(), self.bench.program("graven"), "start", "-q", "--config", config])
+        wait_until(lambda: self.status().returncode == 0, "a leader")
 
-        status: Command = [self.bench.program("graven"), "--client", nodes / "client.toml", "status"]
-        wait_until(lambda: subprocess.run(status, capture_output=True, check=False).returncode == 0, "a leader")
+    def status(self) -> "subprocess.CompletedProcess[bytes]":
+        client = self.home / "nodes/client.toml"
+        command: Command = [self.bench.program("graven"), "--client", client, "status", "--json"]
+        return subprocess.run(command, capture_output=True, check=False)
+
+    def nodes(self) -> list[Process]:
+        leader = self.processes[int(json.loads(self.status().stdout)["leader"].removeprefix("n")) - 1]
+        return sorted(self.processes[:3], key=lambda node: node is not leader)
 
     def select(self, variant: Variant) -> None:
         if len(self.processes) == 3:

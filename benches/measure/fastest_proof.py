@@ -10,7 +10,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from itertools import combinations
 from pathlib import Path
@@ -42,11 +42,14 @@ class Proof:
     flaw: str | None
 
 
-@contextmanager
-def traced(node: Process, trace: Path, is_delayed: bool) -> Iterator[None]:
+def traced(node: Process, trace: Path, is_delayed: bool) -> AbstractContextManager[None]:
     delay = ["-e", f"inject={SYNC_CALLS}:delay_enter={1000 * DELAY_MS}"] if is_delayed else []
-    command = ["strace", "-f", "-e", f"trace={SYNC_CALLS}", *delay, "-o", str(trace), "-p", str(node.process.pid)]
+    return straced(node, trace, ["-e", f"trace={SYNC_CALLS}", *delay])
 
+
+@contextmanager
+def straced(node: Process, trace: Path, options: list[str]) -> Iterator[None]:
+    command = ["strace", "-f", *options, "-o", str(trace), "-p", str(node.process.pid)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as strace:
         try:
             assert strace.stderr

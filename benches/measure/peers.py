@@ -40,10 +40,10 @@ class Peers:
     """Programs that the user has named, and the directory into which the others are installed."""
 
     home: Path
-    nats: Path | None
-    nats_load: Path | None
-    kafka_jars: Path | None
-    kafka_python: Path | None
+    nats: Path | None = None
+    nats_load: Path | None = None
+    kafka_jars: Path | None = None
+    kafka_python: Path | None = None
 
     def install(self, name: str, *commands: Command) -> Path:
         """Runs the commands once, in a new directory."""
