@@ -35,13 +35,10 @@ impl HttpSection {
             ));
         }
 
-        for origin in &self.origins {
-            let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
-            if host.is_none_or(|host| host.is_empty() || host.contains(['/', ' ', '*'])) {
-                let why =
-                    format!("has {origin:?}, an origin is written as https://example.org or http://localhost:3000");
-                return Err(InvalidValue::new("http.origins", why));
-            }
+        #[cfg(feature = "ports")]
+        if let Some(origin) = self.origins.iter().find(|origin| as_browsers_send(origin).is_none()) {
+            let why = format!("has {origin:?}, an origin is written as https://example.org or http://localhost:3000");
+            return Err(InvalidValue::new("http.origins", why));
         }
 
         match self.listen {
@@ -52,6 +49,28 @@ impl HttpSection {
             _ => Ok(()),
         }
     }
+
+    /// Whether `origins` lists this value of a request's `Origin` header.
+    #[cfg(feature = "ports")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lists_origin(&self, sent: &str) -> bool {
+        self.origins
+            .iter()
+            .filter_map(|listed| as_browsers_send(listed))
+            .any(|listed| listed.eq_ignore_ascii_case(sent))
+    }
+}
+
+/// An origin in its canonical form, for example without the scheme's default port. `None` unless
+/// `text` consists of an HTTP scheme, a host and optionally a port.
+#[cfg(feature = "ports")]
+fn as_browsers_send(text: &str) -> Option<String> {
+    let url = url::Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"))?;
+    let origin = url.origin().ascii_serialization();
+
+    let is_only_origin = url.as_str() == format!("{origin}/") && !text.ends_with('/');
+    (is_only_origin && !origin.contains('*')).then_some(origin)
 }
 
 /// `[http]` before validation.
@@ -97,14 +116,25 @@ mod tests {
         }
     }
 
+    #[cfg(feature = "ports")]
     #[test]
     fn origins_are_what_browsers_send() {
-        let with = |origin: &str| HttpSection { origins: vec![origin.to_owned()], ..section("127.0.0.1:5472") }.check();
-        for origin in ["https://example.org", "http://localhost:3000"] {
-            assert_eq!(with(origin), Ok(()), "{origin}");
+        let with = |origin: &str| HttpSection { origins: vec![origin.to_owned()], ..section("127.0.0.1:5472") };
+        for (listed, sent) in [
+            ("https://example.org", "https://example.org"),
+            ("http://localhost:3000", "http://localhost:3000"),
+            ("https://Example.org:443", "https://example.org"),
+            ("http://[0:0::1]:80", "http://[::1]"),
+        ] {
+            assert_eq!(with(listed).check(), Ok(()), "{listed}");
+            assert!(with(listed).lists_origin(sent), "{listed}");
         }
-        for origin in ["example.org", "https://example.org/", "*", "https://*.example.org", "null", "https://"] {
-            assert_eq!(with(origin).expect_err(origin).key, "http.origins");
+        assert!(!with("https://example.org:80").lists_origin("https://example.org"));
+
+        let no_origins = ["example.org", "*", "null", "https://", "ftp://example.org", "https://*.example.org"];
+        let with_more = ["https://example.org/", "https://me@example.org", "https://a.org?b", "https://a.org:port"];
+        for origin in no_origins.into_iter().chain(with_more) {
+            assert_eq!(with(origin).check().expect_err(origin).key, "http.origins");
         }
     }
 }

@@ -38,7 +38,7 @@ pub(crate) enum Origin {
 pub(crate) fn origin(config: &HttpSection, parts: &Parts) -> Origin {
     let Some(value) = parts.headers.get(header::ORIGIN) else { return Origin::Own };
     let text = value.to_str().unwrap_or_default();
-    if config.origins.iter().any(|listed| listed.eq_ignore_ascii_case(text)) {
+    if config.lists_origin(text) {
         return Origin::Listed(value.clone());
     }
 
