@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_net::task;
+use graven_net::{task, text_file};
 use object_store::CredentialProvider;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential};
 
@@ -69,7 +69,9 @@ fn apply(builder: AmazonS3Builder, (key, value): (Key, String)) -> AmazonS3Build
 /// Reads a file with credentials, without blocking the requests that are under way.
 pub(super) async fn read_secret(file: &Path) -> io::Result<String> {
     let file = file.to_owned();
-    within(READ_MAX, task::spawn_blocking(move || std::fs::read_to_string(file))).await?.map_err(io::Error::other)?
+    let read = task::spawn_blocking(move || text_file::read_config(&file));
+    let bytes = within(READ_MAX, read).await?.map_err(io::Error::other)??;
+    text_file::decode(bytes).map_err(|(_, why)| io::Error::other(why))
 }
 
 /// Whether the parts of `keys` that go into headers are valid there.
@@ -141,7 +143,7 @@ fn keys_in(env: Env<'_>) -> Result<AwsCredential, Unusable> {
 /// `[default]` is read.
 fn setting_in(text: &str, name: &str) -> Option<String> {
     let mut is_default = true;
-    for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+    for line in text.lines().map(str::trim) {
         if line.starts_with('[') {
             is_default = line == "[default]";
         } else if let Some((key, value)) = line.trim_start_matches("export ").split_once('=')

@@ -11,6 +11,7 @@ use std::fmt;
 use hyper::header::{AUTHORIZATION, HeaderMap, LOCATION};
 use hyper::{Response, StatusCode};
 use object_store::client::{HttpError, HttpErrorKind};
+use quick_xml::events::Event;
 
 use super::credentials::Unusable;
 
@@ -108,9 +109,10 @@ impl fmt::Display for Cause {
 
 impl Refusal {
     fn new(status: StatusCode, xml: &str, sent: &HeaderMap) -> Refusal {
-        let is_code = |code: &&str| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        let code = Some(element(xml, "Code")).filter(is_code).unwrap_or("");
-        Refusal { status, code: code.to_owned(), message: without_credentials(element(xml, "Message"), sent) }
+        let is_code = |code: &String| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let code = element(xml, "Code").filter(is_code).unwrap_or_default();
+        let message = element(xml, "Message").unwrap_or_default();
+        Refusal { status, code, message: without_credentials(&message, sent) }
     }
 }
 
@@ -127,14 +129,46 @@ fn without_credentials(message: &str, sent: &HeaderMap) -> String {
     for secret in [header("x-amz-security-token"), key_id].into_iter().flatten() {
         message = message.replace(secret, "***");
     }
-    for quote in ["&apos;", "&#39;", "&quot;", "&#34;"] {
-        message = message.replace(quote, "'");
-    }
     message.replace(char::is_control, " ").chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
-/// The text of the first XML element with this name; empty if there is none.
-pub(super) fn element<'a>(xml: &'a str, name: &str) -> &'a str {
-    let rest = xml.split_once(&format!("<{name}>")).map_or("", |(_, rest)| rest);
-    rest.split_once('<').map_or("", |(text, _)| text.trim())
+/// The text of the first XML element with this name. `None` if that is missing, empty or malformed.
+pub(super) fn element(xml: &str, name: &str) -> Option<String> {
+    let mut reader = quick_xml::Reader::from_str(xml);
+    let start = loop {
+        match reader.read_event().ok()? {
+            Event::Start(tag) if tag.local_name().as_ref() == name.as_bytes() => break tag,
+            Event::Eof => return None,
+            _ => {}
+        }
+    };
+
+    let escaped = reader.read_text(start.name()).ok()?.decode().ok()?;
+    let text = quick_xml::escape::unescape(escaped.trim()).ok()?;
+    (!text.is_empty()).then(|| text.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_is_decoded_before_its_credentials_are_masked() {
+        let mut sent = HeaderMap::new();
+        sent.insert(AUTHORIZATION, "AWS4 Credential=KEY/s3".parse().expect("valid"));
+        sent.insert("x-amz-security-token", "t+ken".parse().expect("valid"));
+        let xml = r#"<?xml version="1.0"?><!-- <Code>No</Code> --><Error><Code xmlns="s3"> AccessDenied </Code>
+            <Message>&lt;t&#43;ken&gt; &amp; &apos;KEY&apos;</Message></Error>"#;
+
+        let refusal = Refusal::new(StatusCode::FORBIDDEN, xml, &sent);
+
+        assert_eq!((refusal.code.as_str(), refusal.message.as_str()), ("AccessDenied", "<***> & '***'"));
+    }
+
+    #[test]
+    fn other_bodies_have_no_element() {
+        for body in ["", "Bad Gateway", "<html><br></html>", "<Code/>", "<Code></Code>", "<Code>NoSuchKey"] {
+            assert_eq!(element(body, "Code"), None, "{body}");
+        }
+    }
 }

@@ -26,7 +26,6 @@ use object_store::client::{
 };
 use rustls::CertificateError;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use tokio::time::{sleep, timeout};
 
 use super::credentials::read_secret;
@@ -50,16 +49,14 @@ const BODY_BYTES_MAX: usize = 1 << 30;
 const IDLE_MAX: usize = 32;
 /// How long a connection may stay idle. AWS closes idle connections after 20 seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The paths of the system's root certificates, in this order: Debian; Red Hat; SUSE; Alpine, BSD
-/// and macOS.
-const ROOTS: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
-type Pool = legacy::Client<HttpsConnector<connect::HttpConnector<Resolver>>, HttpRequestBody>;
+#[derive(Debug, Clone)]
+struct Pool {
+    client: legacy::Client<HttpsConnector<connect::HttpConnector<Resolver>>, HttpRequestBody>,
+    /// The first error in reading the root certificates. It matters only if a server is not
+    /// trusted.
+    unreadable_roots: Option<String>,
+}
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Connector {
@@ -201,8 +198,9 @@ impl Connector {
     /// Sends a request once, and reads its whole answer.
     async fn send(&self, request: &HttpRequest, received: &Received) -> io::Result<Response<Bytes>> {
         let upload = Duration::from_secs((request.body().content_length() / UPLOAD_BYTES_PER_SECOND_MIN) as u64);
-        let answer = within(SILENCE_MAX + upload, self.pool()?.request(request.clone())).await?;
-        let (head, body) = answer.map_err(|error| self.on_failure(&error))?.into_parts();
+        let pool = self.pool()?;
+        let answer = within(SILENCE_MAX + upload, pool.client.request(request.clone())).await?;
+        let (head, body) = answer.map_err(|error| self.on_failure(&pool, &error))?.into_parts();
 
         tokio::select! {
             body = collect(body, received) => Ok(Response::from_parts(head, body?)),
@@ -214,7 +212,7 @@ impl Connector {
         }
     }
 
-    fn on_failure(&self, error: &legacy::Error) -> io::Error {
+    fn on_failure(&self, pool: &Pool, error: &legacy::Error) -> io::Error {
         let mut cause: &(dyn std::error::Error + 'static) = error;
         while let Some(inner) = inner_error(cause) {
             cause = inner;
@@ -225,10 +223,13 @@ impl Connector {
         };
         *self.lock() = None;
 
-        let advice = match flaw {
-            CertificateError::UnknownIssuer => "; install ca-certificates, or set SSL_CERT_FILE",
+        let advice = match (flaw, &pool.unreadable_roots) {
+            (CertificateError::UnknownIssuer, Some(why)) => &format!("; the root certificates are unreadable: {why}"),
+            (CertificateError::UnknownIssuer, None) => "; install ca-certificates, or set SSL_CERT_FILE",
             // rustls reports `Other` if a server presents a CA certificate as its own.
-            CertificateError::Other(_) => "; a self-signed certificate of a server needs basicConstraints=CA:FALSE",
+            (CertificateError::Other(_), _) => {
+                "; a self-signed certificate of a server needs basicConstraints=CA:FALSE"
+            }
             _ => "",
         };
         io::Error::other(format!("{cause}{advice}"))
@@ -245,12 +246,15 @@ impl Connector {
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
 
-        let new = legacy::Client::builder(TokioExecutor::new())
+        let roots = rustls_native_certs::load_native_certs();
+        let unreadable_roots = roots.errors.first().map(ToString::to_string);
+
+        let client = legacy::Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(IDLE_MAX)
-            .build(HttpsConnector::from((tcp, tls_config()?)));
-        Ok(pool.insert(new).clone())
+            .build(HttpsConnector::from((tcp, tls_config(roots.certs)?)));
+        Ok(pool.insert(Pool { client, unreadable_roots }).clone())
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Pool>> {
@@ -267,12 +271,9 @@ fn inner_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a (
     }
 }
 
-fn tls_config() -> io::Result<rustls::ClientConfig> {
+fn tls_config(trusted: Vec<CertificateDer<'static>>) -> io::Result<rustls::ClientConfig> {
     let mut roots = rustls::RootCertStore::empty();
-    let files = std::env::var("SSL_CERT_FILE").map_or(ROOTS.map(str::to_owned).to_vec(), |file| vec![file]);
-    if let Some(certificates) = files.iter().find_map(|file| CertificateDer::pem_file_iter(file).ok()) {
-        roots.add_parsable_certificates(certificates.map_while(Result::ok));
-    }
+    roots.add_parsable_certificates(trusted);
 
     let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let config = config.with_safe_default_protocol_versions().map_err(io::Error::other)?;
@@ -300,7 +301,7 @@ async fn collect(mut body: Incoming, received: &Received) -> io::Result<Bytes> {
 /// Fails if a page of a listing is truncated but has no continuation token. `object_store` would
 /// mistake such a page for the last one.
 fn check_listing(xml: &str) -> io::Result<()> {
-    if element(xml, "IsTruncated") == "true" && element(xml, "NextContinuationToken").is_empty() {
+    if element(xml, "IsTruncated").as_deref() == Some("true") && element(xml, "NextContinuationToken").is_none() {
         let why = "the listing is truncated, but has no continuation token; the server must support ListObjectsV2";
         return Err(io::Error::other(why));
     }
