@@ -9,6 +9,7 @@ pub use crate::disk::users_file::{UsersFile, replace_users_file};
 pub use crate::errors::denial_in;
 pub use crate::errors::log_place::STDERR_FILE;
 pub use crate::init::running_retention::RunningRetention;
+pub use crate::process::{ProcessStat, ProcessStatus};
 pub use crate::service::status::fields::{
     ADVERTISED, ARCHIVE_FIELDS, ARCHIVE_MISSING_FILES, BUCKET_LISTS, BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL,
     CERTIFICATE_AUTHORITY, CERTIFICATE_WARNING, COMMIT_PROBLEM, FIELDS as STATUS_FIELDS, FIRST_CERTIFICATE_EXPIRES,

@@ -30,6 +30,7 @@ pub mod init;
 #[doc(hidden)]
 pub mod internals;
 mod metrics;
+mod process;
 #[doc(hidden)]
 pub mod receipts;
 #[doc(hidden)]

@@ -7,6 +7,7 @@ use std::pin::Pin;
 
 use graven_net::client::{Client, ClientConfig};
 use graven_node::config::NodeConfig;
+use graven_node::internals::ProcessStatus;
 pub(crate) use graven_node::render::quoted;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -238,10 +239,7 @@ pub(crate) async fn next_hangup(hangup: &mut Option<Signal>) {
 
 /// Whether this process ignores a signal. `false` without `/proc`.
 fn ignores(signal: rustix::process::Signal) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    mask >> (signal.as_raw() - 1) & 1 == 1
+    ProcessStatus::read("self").is_some_and(|status| status.has_signal("SigIgn", signal.as_raw()))
 }
 
 pub(crate) fn unknown_node(name: &str, known: &[String]) -> Failure {

@@ -12,6 +12,7 @@ use graven_node::StartError;
 use graven_node::certificate::{CertificateCheck, RELOAD_EVERY};
 use graven_node::config::NodeConfig;
 use graven_node::handle::NodeHandle;
+use graven_node::internals::ProcessStatus;
 use graven_node::start::{NodeThreads, STOP_MAX};
 use graven_wal::OpenError;
 use tokio::runtime::Handle;
@@ -136,14 +137,12 @@ fn retry_limit(cause: &StartError) -> Option<Duration> {
 
 /// Whether the process was killed and has not ended yet, according to `/proc`.
 fn is_ending(pid: u32) -> bool {
-    let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else { return false };
-    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim();
-    let is_killed = |set: &str| u64::from_str_radix(field(set), 16).is_ok_and(|set| set & SIGKILL_BIT != 0);
-    field("State:").starts_with(['Z', 'X']) || is_killed("SigPnd:") || is_killed("ShdPnd:")
+    let Some(status) = ProcessStatus::read(pid) else { return false };
+    let is_zombie = status.field("State").is_some_and(|state| state.starts_with(['Z', 'X']));
+    is_zombie || status.has_signal("SigPnd", SIGKILL) || status.has_signal("ShdPnd", SIGKILL)
 }
 
-/// The bit for SIGKILL (signal 9) in a mask of pending signals.
-const SIGKILL_BIT: u64 = 1 << 8;
+const SIGKILL: i32 = 9;
 
 /// Reloads certificates periodically and on SIGHUP.
 pub(super) async fn reload(node: NodeHandle, hangup: Arc<Notify>, on_hangup: Option<fn()>) {

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use graven_node::internals::ProcessStat;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
 /// Finds and kills the processes of one command.
@@ -170,43 +171,9 @@ fn processes() -> Option<Vec<Process>> {
 }
 
 impl Process {
-    /// Reads `/proc/PID/stat`. `None` for a process that has ended.
+    /// `None` for a process that has ended.
     fn read(pid: i32) -> Option<Process> {
-        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        Process::parse(pid, &String::from_utf8_lossy(&stat))
-    }
-
-    fn parse(pid: i32, stat: &str) -> Option<Process> {
-        // The process name may contain spaces and parentheses.
-        let (start, rest) = stat.rsplit_once(") ")?;
-        let name = start.split_once(" (")?.1.to_owned();
-        let fields: Vec<&str> = rest.split(' ').collect();
-        let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
-
-        // A zombie main thread does not mean that the process is gone: other threads may still run.
-        let is_gone = ["Z", "X"].contains(fields.first()?) && number(THREADS)? <= 1;
-        let parent = fields.get(PARENT)?.parse().ok()?;
-        let group = fields.get(GROUP)?.parse().ok()?;
-        (!is_gone).then_some(Process { id: Identity { pid, started: number(STARTED)? }, name, parent, group })
-    }
-}
-
-// Field indexes in /proc/PID/stat, where 0 is the state that follows the process name.
-const PARENT: usize = 1;
-const GROUP: usize = 2;
-const THREADS: usize = 17;
-const STARTED: usize = 19;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_process_is_read_whatever_its_name_is() {
-        let stat = |state| format!("7 (a) S (b) {state} 3 5 5 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 1 0 12345 1 2 3\n");
-        let process = Process::parse(7, &stat("S")).expect("it lives");
-        assert_eq!((process.name.as_str(), process.parent, process.group), ("a) S (b", 3, 5));
-        assert_eq!(process.id, Identity { pid: 7, started: 12345 });
-        assert!(Process::parse(7, &stat("Z")).is_none(), "it has ended");
+        let ProcessStat { name, has_ended, parent, group, started, .. } = ProcessStat::read(pid)?;
+        (!has_ended).then_some(Process { id: Identity { pid, started }, name, parent, group })
     }
 }

@@ -1,7 +1,6 @@
 //! Signals that are forwarded to a guarded command.
 
-use std::fs;
-
+use graven_node::internals::ProcessStat;
 use rustix::process::Signal;
 use tokio::signal::unix::{Signal as Stream, SignalKind};
 
@@ -55,14 +54,7 @@ impl CaughtSignals {
 /// Whether this process is in the foreground of a terminal. If so, the terminal sends this process
 /// signals such as SIGINT.
 pub(super) fn is_in_foreground() -> bool {
-    let stat = fs::read("/proc/self/stat").unwrap_or_default();
-    let stat = String::from_utf8_lossy(&stat);
-    let mut fields = stat.rsplit_once(") ").map(|(_, rest)| rest.split(' ').skip(2)).into_iter().flatten();
-    // The next fields of `/proc/self/stat` are: process group, session, terminal, foreground
-    // process group.
-    let group = fields.next();
-    let foreground = fields.nth(2);
-    group.is_some() && group == foreground
+    ProcessStat::read("self").is_some_and(|stat| stat.group == stat.foreground_group)
 }
 
 pub(super) fn name_of(signal: Signal) -> &'static str {

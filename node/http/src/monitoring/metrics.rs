@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::Failure;
 use graven_net::task;
 use graven_net::tls::Dates;
-use graven_node::handle::{NodeHandle, certificate_label, open_files, process_usage, shared_settings};
+use graven_node::handle::{NodeHandle, ProcessStatus, certificate_label, open_files, process_usage, shared_settings};
 use graven_protocol::tables::TableUsage;
 use graven_protocol::topic_info::{GroupInfo, TopicInfo};
 use graven_protocol::work::CursorInfo;
@@ -367,9 +367,7 @@ impl Collector for ProcessMetrics {
 }
 
 fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib * 1024)
+    ProcessStatus::read("self")?.bytes("VmRSS")
 }
 
 struct Out<'a>(DescriptorEncoder<'a>);

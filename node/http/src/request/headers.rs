@@ -3,6 +3,7 @@
 //! A route refuses all such headers that it does not support. If a route ignored a precondition,
 //! for example, the route would make a change that the caller ruled out.
 
+use graven_node::handle::without_parameters;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, IF_MATCH, IF_NONE_MATCH, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
@@ -142,7 +143,7 @@ fn check_value(headers: &HeaderMap, name: &str) -> Result<(), HttpError> {
 
 /// The media type of the body in lower case, without parameters. Empty without a `Content-Type`.
 pub(crate) fn media_type(parts: &Parts) -> String {
-    content_type(parts).split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+    without_parameters(content_type(parts)).to_ascii_lowercase()
 }
 
 fn content_type(parts: &Parts) -> &str {

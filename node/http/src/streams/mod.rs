@@ -15,7 +15,7 @@ use graven_frame::{Group, GroupHeaderSpec, MAX_GROUP_BYTES};
 use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as NodeResponse};
 use graven_net::text_file;
 use graven_net::tls::{Access, UnixTime};
-use graven_node::handle::{Admitted, NodeHandle, WriteError, client_error};
+use graven_node::handle::{Admitted, NodeHandle, WriteError, client_error, without_parameters};
 use graven_node::render::range::parse_time;
 use graven_node::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
 use graven_protocol::first_append::FirstAppend;
@@ -711,8 +711,7 @@ fn is_same_type(one: &str, other: &str) -> bool {
 
 /// A media type without its parameters.
 pub(crate) fn essence(content_type: &str) -> &str {
-    let content_type = if content_type.is_empty() { DEFAULT_TYPE } else { content_type };
-    content_type.split(';').next().unwrap_or_default().trim()
+    without_parameters(if content_type.is_empty() { DEFAULT_TYPE } else { content_type })
 }
 
 /// Splits a body into messages: the elements of a JSON array, or the body as a whole.

@@ -20,6 +20,7 @@ use graven_replica::membership::{Member, MemberRole, Members};
 use crate::context::{NodeContext, Telemetry};
 use crate::disk::calls::free_bytes;
 use crate::health;
+use crate::process::ProcessStatus;
 use crate::requests::ask::read_index;
 use crate::requests::refused::Refused;
 use crate::threads::log::{ENTRIES, SYNCS, WRITTEN_BYTES};
@@ -176,17 +177,12 @@ pub(crate) fn stalled_ms(view: &View, now: Duration) -> u64 {
 /// This process's anonymous resident memory in bytes (0 if `/proc` does not report it), and its CPU
 /// time in microseconds.
 pub fn process_usage() -> (u64, u64) {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let anon = status
-        .lines()
-        .find_map(|line| line.strip_prefix("RssAnon:"))
-        .and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok())
-        .unwrap_or(0);
+    let anon_bytes = ProcessStatus::read("self").and_then(|status| status.bytes("RssAnon")).unwrap_or(0);
 
     let usage = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let cpu_us =
         u64::try_from(usage.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(usage.tv_nsec).unwrap_or(0) / 1000;
-    (anon * 1024, cpu_us)
+    (anon_bytes, cpu_us)
 }
 
 /// Timeout for the disk queries of a health report, so that a node with a hung disk still reports

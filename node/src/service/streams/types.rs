@@ -85,9 +85,14 @@ impl StreamTypes {
     }
 }
 
+/// The media type of a `Content-Type`, without its parameters.
+pub fn without_parameters(content_type: &str) -> &str {
+    content_type.split(';').next().unwrap_or_default().trim()
+}
+
 /// Whether a stream of this content type holds JSON values.
 pub fn is_json_type(content_type: &str) -> bool {
-    content_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case("application/json")
+    without_parameters(content_type).eq_ignore_ascii_case("application/json")
 }
 
 /// Fails unless every record of the append is a JSON value or a tombstone.

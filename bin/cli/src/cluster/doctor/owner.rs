@@ -11,6 +11,7 @@ use std::process::Command;
 
 use graven_node::certificate;
 use graven_node::config::NodeConfig;
+use graven_node::internals::ProcessStatus;
 use graven_replica::features::archive::table::FileId;
 use graven_snapshot::{RELEASED_FILE, body};
 use rustix::fs::{Access, Gid, Uid};
@@ -53,9 +54,9 @@ impl Owner {
     }
 
     fn of_process(pid: u32) -> Option<Owner> {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(numbers);
-        Some(Owner { uid: *field("Uid:")?.first()?, gid: *field("Gid:")?.first()?, groups: field("Groups:")? })
+        let status = ProcessStatus::read(pid)?;
+        let field = |name| status.field(name).map(numbers);
+        Some(Owner { uid: *field("Uid")?.first()?, gid: *field("Gid")?.first()?, groups: field("Groups")? })
     }
 
     /// Asks `id`, which also knows users from a directory service. It prints the primary group

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use graven_net::text_file;
 use graven_node::config::NodeConfig;
 use graven_node::init::{NewCluster, NewNode, Setting, restore_client_files};
+use graven_node::internals::ProcessStat;
 use graven_node::internals::{create_dirs, names_in, replace_file};
 use graven_wal::owner;
 use rustix::fs::{FlockOperation, flock};
@@ -275,8 +276,7 @@ fn running_pid(file: &Path) -> Option<i32> {
 }
 
 fn is_zombie(pid: i32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z'))
+    ProcessStat::read(pid).is_some_and(|stat| stat.has_ended)
 }
 
 impl Record {
