@@ -251,7 +251,7 @@ groups:
         annotations:
           summary: "A power failure would lose the records of {{ $labels.instance }}"
           description: >-
-            Its data directory is in memory, or wal.sync is "none".
+            Its data directory is in memory, its drive gets no flushes, or wal.sync is "none".
             Run `graven doctor`, which names the remedy.
 
       # The delay allows for a change that is rolled out node by node.

@@ -6,6 +6,7 @@ pub use crate::disk::leftovers::{check_may_cut, find_leftovers, foreign_checkpoi
 pub use crate::disk::newest_segment::{NEWEST_SEGMENT_FILE, find_lost_segment, forget_newest_segment};
 pub use crate::disk::replace_file::replace_file;
 pub use crate::disk::users_file::{UsersFile, replace_users_file};
+pub use crate::disk::volume::{CacheMode, Completed, Drives, Hazard, Mount, Volume, is_remote};
 pub use crate::errors::denial_in;
 pub use crate::errors::log_place::STDERR_FILE;
 pub use crate::init::running_retention::RunningRetention;

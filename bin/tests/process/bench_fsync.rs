@@ -108,7 +108,8 @@ fn fsync_is_tables_and_histograms_for_people() {
     let text = run(fsync(temp.path(), &["--quick"])).expect(0).text();
     assert!(text.contains("SYNCS/S") && text.contains("SHARE") && text.contains("P99.9"), "{text}");
     assert!(text.lines().any(|line| line.starts_with("log pwrite+fdatasync") && line.contains('|')), "{text}");
-    let (tables, verdict) = text.split_once("\nverdict\n").expect("a verdict");
+    assert_eq!(text.lines().nth(2), Some("verdict"), "{text}");
+    let (verdict, tables) = text.split_once("\nraw, ").expect("tables");
     assert!(tables.contains("\nWAL.SYNC ") && verdict.contains("synced appends a second"), "{text}");
     assert!(tables.contains("\nSPREAD ") && verdict.contains("than the default, with a spread of"), "{text}");
     let names = |setting| verdict.contains(&format!("wal.sync = \"{setting}\""));

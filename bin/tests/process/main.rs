@@ -42,6 +42,8 @@ mod bench;
 #[cfg(feature = "all-tests")]
 mod bench_cut;
 #[cfg(feature = "all-tests")]
+mod bench_volumes;
+#[cfg(feature = "all-tests")]
 mod bucket;
 #[cfg(feature = "all-tests")]
 mod cli;

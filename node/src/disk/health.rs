@@ -7,6 +7,7 @@ use std::path::Path;
 use graven_net::tls::{self, Dates, UnixTime};
 use graven_protocol::{StorageHealth, Usage};
 
+use super::volume::{Hazard, Volume};
 use crate::config::{NodeConfig, SyncMode};
 
 /// Number of segment files that the log preallocates ahead of the active segment. One of these
@@ -24,7 +25,7 @@ pub fn place(config: &NodeConfig) -> StorageHealth {
     let LeftOver { cut_files, cut_bytes, quarantined } = left_over(&config.data_dir);
     let ports = config.http.chain.iter().chain(&config.kafka.chain);
     StorageHealth {
-        filesystem: filesystem(&config.data_dir),
+        filesystem: filesystem(&Volume::of(&config.data_dir)),
         total_bytes: disk.as_ref().map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
         free_bytes: disk.as_ref().map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
         reserve_bytes: config.wal.segment_bytes.saturating_mul(PREPARED_SEGMENTS),
@@ -122,39 +123,14 @@ pub fn open_files(pid: u32) -> Option<Usage> {
     Some(Usage { used, limit })
 }
 
-/// The type of the file system of `dir`, or `unknown`.
-#[cfg(target_os = "linux")]
-fn filesystem(dir: &Path) -> String {
-    // The magic numbers of file system types, from linux/magic.h.
-    const KINDS: [(u64, &str); 14] = [
-        (0xef53, "ext4"),
-        (0x5846_5342, "xfs"),
-        (0x9123_683e, "btrfs"),
-        (0xf2f5_2010, "f2fs"),
-        (0x2fc1_2fc1, "zfs"),
-        (0x794c_7630, "overlay"),
-        (0x0102_1994, "tmpfs"),
-        (0x8584_58f6, "ramfs"),
-        (0x6969, "nfs"),
-        (0xff53_4d42, "cifs"),
-        (0xfe53_4d42, "smb2"),
-        (0x0102_1997, "9p"),
-        (0x6573_5546, "fuse"),
-        (0x00c3_6400, "ceph"),
-    ];
-    let Ok(stat) = rustix::fs::statfs(dir) else { return "unknown".to_owned() };
-    // The width of `f_type` depends on the architecture, but the magic numbers have 32 bits.
-    let number = (stat.f_type as u64) & 0xffff_ffff;
-    KINDS
-        .iter()
-        .find(|(kind, _)| *kind == number)
-        .map_or_else(|| format!("{number:#x}"), |(_, name)| (*name).to_owned())
-}
-
-/// Always `unknown`: the file system type is detected only on Linux.
-#[cfg(not(target_os = "linux"))]
-fn filesystem(_dir: &Path) -> String {
-    "unknown".to_owned()
+/// The value of [`StorageHealth::filesystem`].
+fn filesystem(volume: &Volume) -> String {
+    let filesystem = volume.filesystem();
+    match &volume.hazard {
+        Some(Hazard::Memory(kind)) if *kind != filesystem => format!("{filesystem} on {kind}"),
+        Some(Hazard::NoBarriers(_) | Hazard::IgnoredCache(_)) => format!("{filesystem} without flushes"),
+        Some(Hazard::Memory(_)) | None => filesystem.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -176,6 +152,20 @@ mod tests {
             left_over(dir.path()),
             LeftOver { cut_files: 2, cut_bytes: 10, quarantined: vec!["quarantine-1".to_owned()] }
         );
+    }
+
+    #[test]
+    fn a_hazard_reaches_those_who_read_the_health() {
+        for (hazard, is_in_memory, lacks_flushes) in [
+            (None, false, false),
+            (Some(Hazard::Memory("brd")), true, false),
+            (Some(Hazard::NoBarriers("nobarrier")), false, true),
+            (Some(Hazard::IgnoredCache("sda".to_owned())), false, true),
+        ] {
+            let filesystem = filesystem(&Volume { hazard, ..Volume::default() });
+            let health = StorageHealth { filesystem, ..StorageHealth::default() };
+            assert_eq!((health.is_in_memory(), health.lacks_flushes()), (is_in_memory, lacks_flushes), "{health:?}");
+        }
     }
 
     #[test]

@@ -13,3 +13,4 @@ pub(crate) mod newest_segment;
 pub(crate) mod replace_file;
 pub(crate) mod scrub_pace;
 pub(crate) mod users_file;
+pub(crate) mod volume;

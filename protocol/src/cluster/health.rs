@@ -94,7 +94,8 @@ pub struct Usage {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct StorageHealth {
-    /// The type of the file system, for example `ext4` or `tmpfs`.
+    /// The type of the file system, for example `ext4` or `tmpfs`. More words follow if the
+    /// kernel shows that its syncs are not durable: `ext4 on zram`, or `ext4 without flushes`.
     pub filesystem: String,
     pub total_bytes: u64,
     /// Free space that is available to the user who runs the node.
@@ -118,6 +119,12 @@ impl StorageHealth {
     /// Whether the file system loses its content with the power.
     #[must_use]
     pub fn is_in_memory(&self) -> bool {
-        matches!(self.filesystem.as_str(), "tmpfs" | "ramfs")
+        matches!(self.filesystem.rsplit(' ').next(), Some("tmpfs" | "ramfs" | "zram" | "brd" | "null_blk"))
+    }
+
+    /// Whether a mount option or a setting of the kernel keeps flushes from a volatile cache.
+    #[must_use]
+    pub fn lacks_flushes(&self) -> bool {
+        self.filesystem.ends_with(" without flushes")
     }
 }

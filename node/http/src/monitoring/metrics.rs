@@ -282,7 +282,7 @@ impl NodeMetrics {
         if let Some(disk) = &self.disk {
             out.gauge("disk_size_bytes", "Size of the file system of the log.", disk.total_bytes)?;
             out.gauge("disk_free_bytes", "Free space in the file system of the log.", disk.free_bytes)?;
-            let is_volatile = disk.is_in_memory() || disk.sync == "none";
+            let is_volatile = disk.is_in_memory() || disk.lacks_flushes() || disk.sync == "none";
             out.gauge("disk_volatile", "Whether the log is in memory, or is not synced.", u64::from(is_volatile))?;
         }
         let stalled = self.node.stalled_ms() as f64 / 1e3;

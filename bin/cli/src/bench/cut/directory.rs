@@ -5,15 +5,15 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use graven_node::internals::{Mount, Volume};
 use graven_wal::{Disk, RealDisk, inspect};
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use super::lines::RunId;
-use crate::bench::place::{self, Place};
 use crate::error::{CliResult, Failure};
 
 const NAME: &str = "graven-cut";
@@ -32,6 +32,8 @@ pub(super) struct RunDirectory {
     pub(super) parent: PathBuf,
     pub(super) path: PathBuf,
     pub(super) mount_point: PathBuf,
+    /// The volume of `DIR`, or of its nearest ancestor that exists.
+    pub(super) volume: Volume,
 }
 
 impl RunDirectory {
@@ -45,8 +47,9 @@ impl RunDirectory {
                 Ok(existing) => {
                     let missing = absolute.components().skip(ancestor.components().count());
                     let parent = PathBuf::from_iter(existing.components().chain(missing));
-                    let mount_point = place::mount_point(&existing);
-                    return Ok(RunDirectory { path: parent.join(NAME), parent, mount_point });
+                    let volume = Volume::of(&existing);
+                    let mount_point = mount_point(&existing, volume.mount.as_ref());
+                    return Ok(RunDirectory { path: parent.join(NAME), parent, mount_point, volume });
                 }
                 Err(error) if is_obstacle(&error) => return Err(failed(&error)),
                 Err(_) => {}
@@ -58,7 +61,7 @@ impl RunDirectory {
     /// The id of the file system that holds the mount point, if that id outlasts a restart. ext4
     /// and btrfs derive it from their UUID, but XFS from the number of its device.
     pub(super) fn file_system_id(&self) -> Option<u64> {
-        if !matches!(Place::of(&self.mount_point).filesystem.as_str(), "ext4" | "btrfs") {
+        if !matches!(self.volume.filesystem(), "ext4" | "btrfs") {
             return None;
         }
         rustix::fs::statvfs(&self.mount_point).ok().map(|stat| stat.f_fsid)
@@ -193,6 +196,17 @@ impl RunDirectory {
     fn control_path(&self, run: RunId) -> PathBuf {
         self.path.join(format!("{CONTROL_PREFIX}{run}"))
     }
+}
+
+/// The mount point above `dir`, which must exist and contain no links. If the kernel names no
+/// mount, as on macOS, that is the highest directory on the same device.
+fn mount_point(dir: &Path, mount: Option<&Mount>) -> PathBuf {
+    if let Some(mount) = mount {
+        return mount.point.clone();
+    }
+
+    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+    dir.ancestors().take_while(|ancestor| device(ancestor) == device(dir)).last().unwrap_or(dir).to_owned()
 }
 
 /// Whether `write` creates a file of this name. `wal/FORMAT.md` lists those of a log.

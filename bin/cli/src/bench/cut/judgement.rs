@@ -161,7 +161,8 @@ mod tests {
         let run = RunId(1);
         let [host, path, mount_point] = Default::default();
         let sync = SyncSetting::Fdatasync;
-        let header = Header { version: VERSION, run, host, path, mount_point, file_system_id: None, sync };
+        let header =
+            Header { version: VERSION, run, host, path, mount_point, file_system_id: None, sync, hazard: None };
         let recent = (last_line.saturating_sub(KEPT_ITEMS) + 1..=last_line).map(|item| Ack { run, item, ms: item });
 
         let witnessed = Witnessed { header, acknowledged: last_line, recent: recent.collect(), foreign_lines: 0 };

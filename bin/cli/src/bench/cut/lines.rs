@@ -27,6 +27,9 @@ pub(super) struct Header {
     pub(super) mount_point: String,
     pub(super) file_system_id: Option<u64>,
     pub(super) sync: SyncSetting,
+    /// Why the kernel has shown that syncs are not durable. A restart can change that setting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) hazard: Option<String>,
 }
 
 /// The line of a synced item.

@@ -57,6 +57,11 @@ impl Verify {
             )));
         }
 
+        if let Some(hazard) = &header.hazard {
+            out::warn(format_args!(
+                "during the run, {hazard}: a power failure can lose synced data, although a reset may not"
+            ));
+        }
         out::print_result(global, &judgement.json(), || judgement.text(header))?;
 
         if has_files && !judgement.is_loss() {

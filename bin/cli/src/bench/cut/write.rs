@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
+use graven_node::internals::Mount;
 use graven_wal::housekeeping::Housekeeping;
 use graven_wal::{AppendError, CreateError, Identity, LogBase, OpenError, Options, RealDisk, SyncMethod, Wal};
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,7 @@ use super::items::Item;
 use super::lines::{Ack, Header, RunId, VERSION};
 use crate::Global;
 use crate::bench::log::{log_failure, records_after};
-use crate::bench::place::{self, Place};
+use crate::bench::place;
 use crate::error::{CliResult, ErrorCode, Failure, stdout_failed};
 use crate::out::{self, Out};
 
@@ -72,7 +73,7 @@ impl Write {
         }
         let directory = RunDirectory::under(&self.dir)?;
         check_stdout(&directory)?;
-        for warning in Place::of(&self.dir).warnings() {
+        for warning in place::warnings(&directory.volume) {
             out::warn(warning);
         }
 
@@ -99,8 +100,8 @@ fn check_stdout(directory: &RunDirectory) -> CliResult {
 
     // Each subvolume of btrfs has a device number of its own, so the mounts are compared too.
     let has_same_device = fs::metadata(&directory.parent).is_ok_and(|dir| dir.dev() == stdout.dev());
-    let has_same_mount =
-        fs::read_link("/proc/self/fd/1").is_ok_and(|file| place::share_file_system(&file, &directory.parent));
+    let mounts = Mount::of(Path::new("/proc/self/fd/1")).zip(directory.volume.mount.as_ref());
+    let has_same_mount = mounts.is_some_and(|(of_stdout, tested)| of_stdout.number == tested.number);
     if stdout.is_file() && (has_same_device || has_same_mount) {
         return Err(Failure::usage(format!(
             "stdout is a file on the tested file system, which would lose the lines together with the data; keep \
@@ -143,6 +144,7 @@ impl Writer<'_> {
             mount_point: directory.mount_point.display().to_string(),
             file_system_id: directory.file_system_id(),
             sync,
+            hazard: directory.volume.hazard.as_ref().map(ToString::to_string),
         })?;
 
         let began = Instant::now();

@@ -3,34 +3,40 @@
 //!
 //! | evidence | `durability` |
 //! |---|---|
-//! | the file system is in memory | `implausible` |
-//! | barriers are off, and the drive does not report a write-through cache | `implausible` |
+//! | a [`Hazard`]: the data is in memory, or a volatile cache can get no flushes | `implausible` |
 //! | syncs are faster than any disk's | `implausible` |
-//! | the drive reports a write-through cache | `plausible` |
+//! | all drives report a write-through cache | `plausible` |
 //! | a write-back cache completes a flush for at least every second sync | `plausible` |
-//! | a write-back cache completes fewer | `implausible` |
+//! | all drives have write-back caches, and complete fewer | `implausible` |
 //! | none | `doubtful` |
 //!
 //! No row shows that a drive does what it reports. That takes `graven bench cut`.
 
 use std::path::Path;
 
-use super::drives::CacheMode;
-use crate::bench::place::Place;
+use graven_node::internals::{CacheMode, Hazard, Volume, is_remote};
 
 /// A sync rate (per second) that is too high for any disk that really makes writes durable.
 pub(super) const TOO_GOOD: f64 = 100_000.0;
-/// Mount options with which a sync sends no flush.
-const NO_BARRIERS: [&str; 5] = ["nobarrier", "barrier=0", "fsync_mode=nobarrier", "volatile", "fsync=volatile"];
 /// File systems that flush the drive for each `fdatasync`. Others may use forced writes instead, or
 /// further drives.
 const FLUSHING: [&str; 4] = ["ext3", "ext4", "xfs", "btrfs"];
 
-/// What the kernel has reported about the drives.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Evidence {
-    pub(super) cache_mode: Option<CacheMode>,
-    pub(super) flushes: Option<FlushCount>,
+/// What the kernel has reported about a directory.
+#[derive(Debug)]
+pub(super) struct Evidence<'a> {
+    /// The type of the file system that stores the data.
+    filesystem: &'a str,
+    hazard: Option<Hazard>,
+    cache_mode: Option<CacheMode>,
+    flushes: Option<FlushCount>,
+}
+
+impl Evidence<'_> {
+    pub(super) fn of(volume: &Volume, flushes: Option<FlushCount>) -> Evidence<'_> {
+        let hazard = volume.hazard.clone();
+        Evidence { filesystem: &volume.storing_filesystem, hazard, cache_mode: volume.drives.cache_mode(), flushes }
+    }
 }
 
 /// The flushes that the drives completed during some syncs, including those of other programs.
@@ -40,10 +46,9 @@ pub(super) struct FlushCount {
     pub(super) syncs: u64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Durability {
-    Memory,
-    NoBarriers,
+    Hazard(Hazard),
     TooFast,
     WriteThrough,
     Flushed(FlushCount),
@@ -52,27 +57,28 @@ pub(super) enum Durability {
 }
 
 impl Durability {
-    pub(super) fn of(place: &Place, evidence: Evidence, syncs_per_second: f64) -> Durability {
-        let has_no_barriers = place.mount_options.split(',').any(|option| NO_BARRIERS.contains(&option));
-        let flushes = evidence.flushes.filter(|_| FLUSHING.contains(&place.filesystem.as_str()));
+    pub(super) fn of(evidence: Evidence<'_>, syncs_per_second: f64) -> Durability {
+        if let Some(hazard) = evidence.hazard {
+            return Durability::Hazard(hazard);
+        }
 
+        let flushes = evidence.flushes.filter(|_| FLUSHING.contains(&evidence.filesystem));
         match (evidence.cache_mode, flushes) {
-            _ if place.is_memory() => Durability::Memory,
-            (None | Some(CacheMode::WriteBack), _) if has_no_barriers => Durability::NoBarriers,
             _ if syncs_per_second > TOO_GOOD => Durability::TooFast,
-            _ if place.is_remote() => Durability::Untested,
+            _ if is_remote(evidence.filesystem) => Durability::Untested,
             (Some(CacheMode::WriteThrough), _) => Durability::WriteThrough,
-            (Some(CacheMode::WriteBack), Some(count)) if 2 * count.flushes >= count.syncs => Durability::Flushed(count),
+            (Some(_), Some(count)) if 2 * count.flushes >= count.syncs => Durability::Flushed(count),
             (Some(CacheMode::WriteBack), Some(count)) => Durability::Unflushed(count),
-            (Some(CacheMode::WriteBack), None) | (None, _) => Durability::Untested,
+            // Among mixed drives, one without a volatile cache may receive all synced writes.
+            _ => Durability::Untested,
         }
     }
 
-    pub(super) fn is_implausible(self) -> bool {
-        matches!(self, Durability::Memory | Durability::NoBarriers | Durability::TooFast | Durability::Unflushed(_))
+    pub(super) fn is_implausible(&self) -> bool {
+        matches!(self, Durability::Hazard(_) | Durability::TooFast | Durability::Unflushed(_))
     }
 
-    pub(super) fn name(self) -> &'static str {
+    pub(super) fn name(&self) -> &'static str {
         match self {
             _ if self.is_implausible() => "implausible",
             Durability::Untested => "doubtful",
@@ -80,25 +86,24 @@ impl Durability {
         }
     }
 
-    pub(super) fn basis(self) -> &'static str {
+    pub(super) fn basis(&self) -> &'static str {
         match self {
-            Durability::Memory => "memory",
-            Durability::NoBarriers => "no_barriers",
+            Durability::Hazard(Hazard::Memory(_)) => "memory",
+            Durability::Hazard(Hazard::NoBarriers(_)) => "no_barriers",
+            Durability::Hazard(Hazard::IgnoredCache(_)) | Durability::Unflushed(_) => "no_flushes",
             Durability::TooFast => "too_fast",
             Durability::WriteThrough => "write_through",
             Durability::Flushed(_) => "flushes",
-            Durability::Unflushed(_) => "no_flushes",
             Durability::Untested => "untested",
         }
     }
 
-    /// The finding, and the commands that test `dir` with the sync method `wal_sync`.
-    pub(super) fn lines(self, dir: &Path, wal_sync: &str) -> Vec<String> {
-        let finding = match self {
-            Durability::Memory => return vec!["This is memory and no disk: a power cut loses all records.".to_owned()],
-            Durability::NoBarriers => {
-                "The mount options turn flushes off, so a power cut can lose synced records.".to_owned()
+    pub(super) fn finding(&self) -> String {
+        match self {
+            Durability::Hazard(Hazard::Memory(kind)) => {
+                format!("This is memory ({kind}) and no disk: a power cut loses all records.")
             }
+            Durability::Hazard(hazard) => format!("A power cut can lose synced records: {hazard}."),
             Durability::TooFast => "The disk seems to lie: no real sync is this fast.".to_owned(),
             Durability::WriteThrough => {
                 "The drive reports no volatile cache, and so gets no flushes. Whether that is true is untested."
@@ -116,13 +121,19 @@ impl Durability {
             Durability::Untested => {
                 "Durability is untested: the kernel does not show whether these syncs reach a drive.".to_owned()
             }
-        };
+        }
+    }
+
+    /// The commands that test `dir` with the sync method `wal_sync`. Memory needs no test.
+    pub(super) fn how_to_test(&self, dir: &Path, wal_sync: &str) -> Vec<String> {
+        if let Durability::Hazard(Hazard::Memory(_)) = self {
+            return Vec::new();
+        }
 
         let dir = word_for_ssh(&dir.display().to_string());
         let sync = if wal_sync == "fdatasync" { String::new() } else { format!(" --sync {wal_sync}") };
         vec![
-            finding,
-            "To test that, run the first command on a second machine, cut this HOST's power, and then run the other:"
+            "To test durability, run the first command on a second machine, cut HOST's power, and then run the other:"
                 .to_owned(),
             format!("  ssh HOST graven bench cut write --dir {dir}{sync} >acks"),
             format!("  ssh HOST graven bench cut verify --dir {dir} <acks"),
@@ -142,36 +153,41 @@ fn word_for_ssh(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::CacheMode::{WriteBack, WriteThrough};
+    use super::CacheMode::{Mixed, WriteBack, WriteThrough};
     use super::*;
 
     #[test]
     fn the_kernels_evidence_decides_and_not_the_speed() {
-        for (filesystem, options, cache_mode, flushes, rate, expected) in [
-            ("ext4", "rw", Some(WriteBack), Some(64), 30_000.0, ["plausible", "flushes"]),
-            ("ext4", "rw", Some(WriteBack), Some(3), 90.0, ["implausible", "no_flushes"]),
-            ("ext4", "rw", Some(WriteBack), None, 900.0, ["doubtful", "untested"]),
-            ("ext4", "rw", Some(WriteBack), Some(64), 200_000.0, ["implausible", "too_fast"]),
-            ("xfs", "rw", Some(WriteThrough), Some(0), 30_000.0, ["plausible", "write_through"]),
-            ("ext4", "rw,nobarrier", Some(WriteBack), Some(64), 900.0, ["implausible", "no_barriers"]),
-            ("ext4", "rw,nobarrier", Some(WriteThrough), Some(0), 900.0, ["plausible", "write_through"]),
-            ("f2fs", "rw", Some(WriteBack), Some(0), 900.0, ["doubtful", "untested"]),
-            ("overlay", "rw", None, None, 900.0, ["doubtful", "untested"]),
-            ("fuseblk", "rw", Some(WriteThrough), None, 900.0, ["doubtful", "untested"]),
-            ("tmpfs", "rw", None, None, 900.0, ["implausible", "memory"]),
+        let no_barriers = Some(Hazard::NoBarriers("nobarrier"));
+        let ignored_cache = Some(Hazard::IgnoredCache("sda".to_owned()));
+        for (filesystem, hazard, cache_mode, flushes, rate, expected) in [
+            ("ext4", None, Some(WriteBack), Some(64), 30_000.0, ["plausible", "flushes"]),
+            ("ext4", None, Some(WriteBack), Some(3), 90.0, ["implausible", "no_flushes"]),
+            ("ext4", None, Some(WriteBack), None, 900.0, ["doubtful", "untested"]),
+            ("ext4", None, Some(WriteBack), Some(64), 200_000.0, ["implausible", "too_fast"]),
+            ("ext4", None, Some(Mixed), Some(64), 900.0, ["plausible", "flushes"]),
+            ("ext4", None, Some(Mixed), Some(0), 900.0, ["doubtful", "untested"]),
+            ("ext4", None, None, Some(64), 900.0, ["doubtful", "untested"]),
+            ("xfs", None, Some(WriteThrough), Some(0), 30_000.0, ["plausible", "write_through"]),
+            ("ext4", no_barriers, Some(WriteBack), Some(64), 900.0, ["implausible", "no_barriers"]),
+            ("ext4", ignored_cache, Some(WriteBack), None, 900.0, ["implausible", "no_flushes"]),
+            ("f2fs", None, Some(WriteBack), Some(0), 900.0, ["doubtful", "untested"]),
+            ("overlay", None, None, None, 900.0, ["doubtful", "untested"]),
+            ("fuseblk", None, Some(WriteThrough), None, 900.0, ["doubtful", "untested"]),
+            ("ext4", Some(Hazard::Memory("zram")), Some(WriteThrough), None, 900.0, ["implausible", "memory"]),
         ] {
-            let evidence = Evidence { cache_mode, flushes: flushes.map(|flushes| FlushCount { flushes, syncs: 64 }) };
-            let durability = Durability::of(&Place::mounted(filesystem, options), evidence, rate);
-            assert_eq!([durability.name(), durability.basis()], expected, "{filesystem} {options} {evidence:?}");
+            let flushes = flushes.map(|flushes| FlushCount { flushes, syncs: 64 });
+            let durability = Durability::of(Evidence { filesystem, hazard, cache_mode, flushes }, rate);
+            assert_eq!([durability.name(), durability.basis()], expected, "{filesystem} {cache_mode:?} {flushes:?}");
         }
     }
 
     #[test]
     fn the_commands_to_type_have_the_directory_and_the_method() {
-        let lines = Durability::Untested.lines(Path::new("/my disk"), "direct");
-        assert_eq!(lines[2], r"  ssh HOST graven bench cut write --dir ''\''/my disk'\''' --sync direct >acks");
+        let lines = Durability::Untested.how_to_test(Path::new("/my disk"), "direct");
+        assert_eq!(lines[1], r"  ssh HOST graven bench cut write --dir ''\''/my disk'\''' --sync direct >acks");
         assert_eq!(
-            Durability::Untested.lines(Path::new("/d"), "fdatasync")[2],
+            Durability::Untested.how_to_test(Path::new("/d"), "fdatasync")[1],
             "  ssh HOST graven bench cut write --dir /d >acks"
         );
     }

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use graven_net::task;
+use graven_node::internals::Volume;
 use graven_wal::{Disk, RealDisk, SyncMethod};
 
 use self::assessment::{Assessment, Fall, is_steady};
-use self::drives::Drives;
-use self::durability::{Durability, Evidence, TOO_GOOD};
+use self::durability::{Durability, Evidence, FlushCount, TOO_GOOD};
 use self::group_commit::GroupCommit;
 use self::log::LogTarget;
 use self::measure::{Figures, Stop, Target, interrupted};
@@ -28,8 +28,7 @@ use self::series::{Group, Series, TimeLimit};
 use self::show::{Pair, Report, Row};
 use self::suitability::Suitability;
 use self::verdict::{Sample, Verdict};
-use super::median;
-use super::place::{Place, busy};
+use super::{median, place};
 use crate::context::Signals;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::human_size;
@@ -39,7 +38,6 @@ use crate::{Global, context, out};
 
 mod all_syncs;
 mod assessment;
-mod drives;
 mod durability;
 #[cfg(test)]
 mod emulated_disks;
@@ -57,7 +55,7 @@ mod verdict;
 /// Measure the syncs of this disk, raw and through graven's log
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, and group commit with 1 to 64 writers, in less than 20 s unless syncs take over 50 ms.\nThe output ends with a verdict: whether the disk suits a node, its synced appends a second, its slowest syncs, whether its rate fell, the wal.sync to choose, and what the kernel shows of their durability. `graven bench cut` tests that.\nEach rate is work divided by time. If one may be off by more than a fifth, the output says that the run was too short.\nThe methods take turns, and a change is advised only if its gain exceeds both 15 % and the spread between rounds.\nThe files are new, take up to 1.4 GiB by default, and are removed afterwards."
+    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, and group commit with 1 to 64 writers, in less than 20 s unless syncs take over 50 ms.\nThe output begins with a verdict: whether the disk suits a node, its synced appends a second, its slowest syncs, whether its rate fell, the wal.sync to choose, and what the kernel shows of their durability. `graven bench cut` tests that.\nEach rate is work divided by time. If one may be off by more than a fifth, the output says that the run was too short.\nThe methods take turns, and a change is advised only if its gain exceeds both 15 % and the spread between rounds.\nThe files are new, take up to 1.4 GiB by default, and are removed afterwards."
 )]
 pub(super) struct Fsync {
     /// A directory on the disk to measure
@@ -142,8 +140,8 @@ impl Fsync {
 
 /// Describes the file system of `dir`, and warns about unreliable syncs.
 pub(super) fn medium(dir: &Path) -> (String, Vec<String>) {
-    let place = Place::of(dir);
-    (place.to_string(), place.warnings())
+    let volume = Volume::of(dir);
+    (place::describe(&volume), place::warnings(&volume))
 }
 
 /// The state of one run of the benchmark, which runs on a blocking thread.
@@ -152,7 +150,7 @@ struct Session {
     measured_dir: PathBuf,
     /// The temporary directory for all files.
     dir: PathBuf,
-    place: Place,
+    volume: Volume,
     full: bool,
     writers: Option<u32>,
     size: u64,
@@ -171,9 +169,9 @@ struct Session {
 
 impl Session {
     fn new(bench: &Fsync, dir: PathBuf, stop: Stop, global: &Global) -> CliResult<Session> {
-        let place = Place::of(&bench.dir);
-        let mut warnings = place.warnings();
-        warnings.extend(busy());
+        let volume = Volume::of(&bench.dir);
+        let mut warnings = place::warnings(&volume);
+        warnings.extend(place::busy());
 
         // No disk is as large as the upper bound, which keeps the sums below from overflowing.
         let mut size = bench.size.clamp(MIN_SIZE_BYTES, 1 << 62).next_multiple_of(MIN_SIZE_BYTES);
@@ -182,7 +180,7 @@ impl Session {
         }
         let free = RealDisk::open(&dir).free_bytes().map_err(|error| Failure::io("read the free space", &error))?;
         // A file system in memory has no direct I/O, and so one log fewer.
-        let logs = Method::OF_LOG.len() as u64 - u64::from(place.is_memory());
+        let logs = Method::OF_LOG.len() as u64 - u64::from(matches!(volume.filesystem(), "tmpfs" | "ramfs"));
         let need = |size| size + logs * LOG_SEGMENTS * segment_bytes(size);
         let wished = size;
         while need(size) > free && size > MIN_SIZE_BYTES {
@@ -219,7 +217,7 @@ impl Session {
         Ok(Session {
             measured_dir: bench.dir.canonicalize().unwrap_or_else(|_| bench.dir.clone()),
             dir,
-            place,
+            volume,
             full: bench.full,
             writers: bench.writers,
             size,
@@ -258,10 +256,9 @@ impl Session {
     }
 
     fn start(&self) -> CliResult<Start> {
-        let drives = self.place.block_device.as_deref().map(Drives::under).unwrap_or_default();
         let mut probe = Probe::create(self.subdirectory("start")?, segment_bytes(self.size), &self.stop)?;
         let bulk_rate = probe.bulk_rate()?;
-        Ok(Start { bulk_rate, evidence: probe.evidence(&drives)? })
+        Ok(Start { bulk_rate, flushes: probe.count_flushes(&self.volume.drives)? })
     }
 
     /// `--seconds` for each measurement. Without `--full`, all must end `quick` after the start.
@@ -336,7 +333,7 @@ impl Session {
         let name = case.method.name();
         if case.method == Method::DirectDsync
             && case.prepared == Prepared::Fallocate
-            && self.place.filesystem == "btrfs"
+            && self.volume.filesystem() == "btrfs"
         {
             self.warn(format!("{name} is not measured after fallocate: a power cut could then make btrfs unmountable"));
             return Ok(None);
@@ -344,7 +341,7 @@ impl Session {
 
         let dir = self.subdirectory(&format!("raw-{name}"))?;
         let Some(raw) = RawFile::make(dir, case.method, case.prepared, file_bytes, &self.stop)? else {
-            self.warn(format!("{name} is not supported by this file system ({})", self.place.filesystem));
+            self.warn(format!("{name} is not supported by this file system ({})", self.volume.filesystem()));
             return Ok(None);
         };
         for batch_bytes in BATCHES {
@@ -398,14 +395,15 @@ impl Session {
         self.warn_too_fast(&raw);
 
         let suitability = groups.last().and_then(|logs| Suitability::of(&logs.series, assessment));
-        let verdict = suitability.map(|suitability| self.verdict(start.evidence, &raw, &log_samples, suitability));
-        Report { place: self.place, warnings: self.warnings, raw, wal, group_commit, verdict }
+        let verdict = suitability.map(|suitability| self.verdict(start.flushes, &raw, &log_samples, suitability));
+        Report { volume: self.volume, warnings: self.warnings, raw, wal, group_commit, verdict }
     }
 
-    fn verdict(&self, evidence: Evidence, raw: &[Row], log: &[Sample], suitability: Suitability) -> Verdict {
+    fn verdict(&self, flushes: Option<FlushCount>, raw: &[Row], log: &[Sample], suitability: Suitability) -> Verdict {
         // The median ignores stalls, so syncs that only reach a cache show on a throttled disk too.
         let fastest = raw.iter().map(|row| median(row.figures.slice_rates())).fold(0.0, f64::max);
-        Verdict::of(self.measured_dir.clone(), log, suitability, Durability::of(&self.place, evidence, fastest))
+        let durability = Durability::of(Evidence::of(&self.volume, flushes), fastest);
+        Verdict::of(self.measured_dir.clone(), log, suitability, durability)
     }
 
     fn warn_too_short(&mut self) {
@@ -467,9 +465,9 @@ impl Session {
         let single = if assessment.fall.is_some() { &repeated } else { rows[0] };
         let suitability =
             Suitability::of_writers(single, rows[BATCHES.len() - 1], assessment.with_all(all_syncs::so_far()));
-        let verdict = Some(self.verdict(start.evidence, &raw, &[], suitability));
+        let verdict = Some(self.verdict(start.flushes, &raw, &[], suitability));
         Ok(Report {
-            place: self.place,
+            volume: self.volume,
             warnings: self.warnings,
             raw,
             wal: Vec::new(),
@@ -525,7 +523,7 @@ fn segment_bytes(size: u64) -> u64 {
 struct Start {
     /// The syncs per second of the largest batch.
     bulk_rate: f64,
-    evidence: Evidence,
+    flushes: Option<FlushCount>,
 }
 
 /// One configuration to measure: a sync method, and the initial state of the file.

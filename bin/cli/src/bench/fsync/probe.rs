@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::drives::Drives;
-use super::durability::{Evidence, FlushCount};
+use graven_node::internals::Drives;
+
+use super::durability::FlushCount;
 use super::measure::{Figures, Stop, Target};
 use super::raw::{Method, Prepared, RawFile};
 use super::{BATCHES, LARGEST_BATCH};
@@ -39,8 +40,8 @@ impl Probe<'_> {
     }
 
     /// Counts the flushes of `drives` during small syncs. They come one after the other, so that no
-    /// two can share a flush.
-    pub(super) fn evidence(&mut self, drives: &Drives) -> CliResult<Evidence> {
+    /// two can share a flush. `None` if the kernel does not count them.
+    pub(super) fn count_flushes(&mut self, drives: &Drives) -> CliResult<Option<FlushCount>> {
         let mut figures = Figures::new()?;
         self.file.begin(BATCHES[0])?;
 
@@ -49,6 +50,6 @@ impl Probe<'_> {
         let flushes = drives.completed().zip(before).and_then(|(after, before)| after.flushes_since(before));
 
         let syncs = figures.total().syncs;
-        Ok(Evidence { cache_mode: drives.cache_mode(), flushes: flushes.map(|flushes| FlushCount { flushes, syncs }) })
+        Ok(flushes.map(|flushes| FlushCount { flushes, syncs }))
     }
 }

@@ -201,7 +201,7 @@ impl RawFile {
             #[cfg(target_os = "linux")]
             Method::DirectDsync => {
                 let file = options.custom_flags(O_DSYNC | rustix::fs::OFlags::DIRECT.bits() as i32).open(path)?;
-                self.unit = crate::bench::place::direct_unit(&file);
+                self.unit = direct_unit(&file, self.disk.path());
                 file
             }
             #[cfg(not(target_os = "linux"))]
@@ -299,4 +299,19 @@ impl Aligned {
     fn bytes(&self) -> &[u8] {
         &self.bytes[self.from..]
     }
+}
+
+/// The alignment in bytes that is required for `O_DIRECT` writes to `file`, which is in `dir`.
+#[cfg(target_os = "linux")]
+fn direct_unit(file: &File, dir: &std::path::Path) -> usize {
+    use rustix::fs::{AtFlags, StatxFlags, statx};
+
+    if let Ok(found) = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
+        && StatxFlags::from_bits_retain(found.stx_mask).contains(StatxFlags::DIOALIGN)
+        && found.stx_dio_offset_align > 0
+    {
+        return found.stx_dio_offset_align as usize;
+    }
+    // No common device needs more than 4 KiB.
+    graven_node::internals::Volume::of(dir).drives.block_bytes().unwrap_or(4096)
 }

@@ -1,5 +1,6 @@
 //! The report of `graven bench fsync` as JSON and as text.
 
+use graven_node::internals::Volume;
 use serde_json::{Value, json};
 
 use super::group_commit::{self, GroupCommit};
@@ -7,11 +8,11 @@ use super::measure::Figures;
 use super::raw::{Method, Prepared};
 use super::verdict::Verdict;
 use crate::bench::latencies::Latencies;
-use crate::bench::place::Place;
+use crate::bench::place;
 use crate::out::{human_size, table};
 
 pub(super) struct Report {
-    pub(super) place: Place,
+    pub(super) volume: Volume,
     pub(super) warnings: Vec<String>,
     pub(super) raw: Vec<Row>,
     pub(super) wal: Vec<Pair>,
@@ -89,21 +90,21 @@ impl Report {
             row["share"] = json!(rounded(self.share(pair), 1000.0));
             row
         });
-        json!({
-            "filesystem": self.place.filesystem,
-            "device": self.place.device,
-            "mount_options": self.place.mount_options,
-            "write_cache": self.place.write_cache,
-            "warnings": self.warnings,
-            "raw": self.raw.iter().map(Row::json).collect::<Vec<_>>(),
-            "wal": wal.collect::<Vec<_>>(),
-            "group_commit": self.group_commit.iter().map(GroupCommit::json).collect::<Vec<_>>(),
-            "verdict": self.verdict.as_ref().map(Verdict::json),
-        })
+
+        let mut report = place::json(&self.volume);
+        report["warnings"] = json!(self.warnings);
+        report["raw"] = self.raw.iter().map(Row::json).collect();
+        report["wal"] = wal.collect();
+        report["group_commit"] = self.group_commit.iter().map(GroupCommit::json).collect();
+        report["verdict"] = json!(self.verdict.as_ref().map(Verdict::json));
+        report
     }
 
     pub(super) fn text(&self) -> String {
-        let mut text = format!("{}\n", self.place);
+        let mut text = format!("{}\n", place::describe(&self.volume));
+        if let Some(verdict) = &self.verdict {
+            text.push_str(&verdict.text());
+        }
         for warning in &self.warnings {
             text.push_str(&format!("warning: {warning}\n"));
         }
@@ -142,11 +143,10 @@ impl Report {
         if !self.group_commit.is_empty() {
             text.push_str(COLUMNS_OF_GROUP_COMMIT);
         }
+
+        // In a terminal, the tables scroll the verdict out of view.
         if let Some(verdict) = &self.verdict {
-            text.push_str(&verdict.text());
-            if !self.warnings.is_empty() {
-                text.push_str("  The warnings at the top may affect this verdict.\n");
-            }
+            text.push_str(&format!("\n{} The whole verdict is at the top.\n", verdict.headline()));
         }
         text
     }

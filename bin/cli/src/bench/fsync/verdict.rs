@@ -74,7 +74,7 @@ impl Comparison {
 
     fn line(&self) -> String {
         format!(
-            "  \"{}\" is {:.0} % {} than the default, with a spread of {:.0} %{}.\n",
+            "\"{}\" is {:.0} % {} than the default, with a spread of {:.0} %{}.",
             self.method.setting().unwrap_or_default(),
             self.gain.abs() * 100.0,
             if self.gain < 0.0 { "slower" } else { "faster" },
@@ -127,22 +127,26 @@ impl Verdict {
         verdict
     }
 
+    /// The grade, in one sentence.
+    pub(super) fn headline(&self) -> &'static str {
+        self.grade().name_and_text().1
+    }
+
     pub(super) fn text(&self) -> String {
-        let alternatives: String = self.alternatives.iter().map(Comparison::line).collect();
         let reason = match self.method {
             Method::Fdatasync if self.alternatives.is_empty() => "the default; this run has measured no other value",
             Method::Fdatasync => "the default; no other value is clearly faster",
             Method::DirectDsync => "its gain exceeds the spread, but recent records bypass the page cache",
             _ => "its gain exceeds the spread",
         };
-        let suitability = self.suitability.lines().join("\n  ");
         let wal_sync = self.method.setting().unwrap_or_default();
-        let durability = self.durability.lines(&self.dir, wal_sync).join("\n  ");
 
-        format!(
-            "\nverdict\n  {}\n  {suitability}\n{alternatives}  Choose wal.sync = \"{wal_sync}\": {reason}.\n  {durability}\n",
-            self.grade().name_and_text().1,
-        )
+        let mut lines = vec![self.headline().to_owned(), self.durability.finding()];
+        lines.extend(self.suitability.lines());
+        lines.extend(self.alternatives.iter().map(Comparison::line));
+        lines.push(format!("Choose wal.sync = \"{wal_sync}\": {reason}."));
+        lines.extend(self.durability.how_to_test(&self.dir, wal_sync));
+        format!("\nverdict\n  {}\n", lines.join("\n  "))
     }
 }
 
@@ -150,14 +154,17 @@ impl Verdict {
 mod tests {
     use std::time::Duration;
 
-    use super::super::durability::Evidence;
+    use graven_node::internals::Hazard;
+
     use super::*;
-    use crate::bench::place::Place;
 
     const MILLISECOND: Duration = Duration::from_millis(1);
 
     fn verdict_of(filesystem: &str, log: &[Sample], suitability: Suitability) -> Verdict {
-        let durability = Durability::of(&Place::mounted(filesystem, "rw"), Evidence::default(), 1000.0);
+        let durability = match filesystem {
+            "tmpfs" => Durability::Hazard(Hazard::Memory("tmpfs")),
+            _ => Durability::Untested,
+        };
         Verdict::of(PathBuf::from("/d"), log, suitability, durability)
     }
 

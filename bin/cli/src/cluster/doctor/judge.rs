@@ -13,6 +13,7 @@ mod space;
 mod tables;
 
 use graven_net::open_files;
+use graven_node::internals::is_remote;
 use graven_protocol::{StorageHealth, SyncHealth, Usage};
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -160,18 +161,18 @@ impl Findings {
     fn place(&mut self, name: &str, place: &StorageHealth, growth: Option<Growth>) {
         let node = Some(name);
         let filesystem = &place.filesystem;
-        match filesystem.as_str() {
-            _ if place.is_in_memory() => {
-                let what = format!("its data directory is in memory ({filesystem}): a power failure loses all of it");
-                self.add(Level::Error, "memory_disk", node, what, "put data_dir on a disk, by replacing the node");
-            }
-            "nfs" | "cifs" | "smb2" | "9p" | "fuse" | "ceph" => {
-                let what =
-                    format!("its data directory is on {filesystem}: whether a sync reaches a disk is up to the server");
-                let advice = "put data_dir on a local disk, by replacing the node";
-                self.add(Level::Warning, "network_disk", node, what, advice);
-            }
-            _ => {}
+        if place.is_in_memory() {
+            let what = format!("its data directory is in memory ({filesystem}): a power failure loses all of it");
+            self.add(Level::Error, "memory_disk", node, what, "put data_dir on a disk, by replacing the node");
+        } else if place.lacks_flushes() {
+            let what = format!("its data directory is on {filesystem}: a power failure can lose acknowledged records");
+            let advice = "turn the write barriers on again; `graven bench fsync --dir DATA_DIR` on its host names the \
+                mount option or the device";
+            self.add(Level::Error, "no_sync", node, what, advice);
+        } else if is_remote(filesystem) {
+            let what =
+                format!("its data directory is on {filesystem}: whether a sync reaches a disk is up to the server");
+            self.add(Level::Warning, "network_disk", node, what, "put data_dir on a local disk, by replacing the node");
         }
 
         if place.sync == "none" {

@@ -370,7 +370,8 @@ fn a_full_work_queue_is_reported_at_once() {
 #[test]
 fn disks_are_judged_by_kind_room_and_speed() {
     assert_eq!(disk(|place| place.filesystem = "tmpfs".into()), (Level::Error, "memory_disk"));
-    assert_eq!(disk(|place| place.filesystem = "nfs".into()), (Level::Warning, "network_disk"));
+    assert_eq!(disk(|place| place.filesystem = "xfs without flushes".into()), (Level::Error, "no_sync"));
+    assert_eq!(disk(|place| place.filesystem = "nfs4".into()), (Level::Warning, "network_disk"));
     assert_eq!(disk(|place| place.sync = "none".into()), (Level::Error, "no_sync"));
     assert_eq!(disk(|place| place.free_bytes = 100 << 20), (Level::Error, "disk_space"));
     assert_eq!(disk(|place| place.free_bytes = 4 << 30), (Level::Warning, "disk_space"));
