@@ -3,18 +3,18 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::io::{BufRead, Read as _};
+use std::io::BufRead;
 
+use graven_net::text_file::json_line;
 use serde::{Deserialize, Serialize};
 
 use super::KEPT_ITEMS;
+use super::saved_text::SavedText;
 use super::write::SyncSetting;
 use crate::error::{CliResult, Failure};
 
 /// The version of the lines and of the items' contents.
 pub(super) const VERSION: u32 = 1;
-/// More than a header needs for two paths of the greatest length, with every byte escaped.
-const LINE_BYTES_MAX: u64 = 64 << 10;
 
 /// The first line of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,21 +61,23 @@ pub(super) struct Witnessed {
 
 impl Witnessed {
     /// Reads lines to the end of `input`. Ignores a last line without its newline.
-    pub(super) fn read(mut input: impl BufRead) -> CliResult<Witnessed> {
+    pub(super) fn read(input: impl BufRead) -> CliResult<Witnessed> {
+        let mut input = SavedText::open(input)?;
         let mut header = None;
         let mut recent: VecDeque<Ack> = VecDeque::new();
         let mut acknowledged = 0;
         let mut foreign_lines = 0;
 
         for number in 1_u64.. {
-            let Some(line) = next_line(&mut input)? else { break };
+            let Some(line) = input.next_line()? else { break };
+            let Some(line) = json_line(&line) else { continue };
             let refusal = |what: &str| {
                 Failure::usage(format!(
                     "line {number} of stdin {what}; pass the unchanged output of one `bench cut write`"
                 ))
             };
 
-            if let Ok(ack) = serde_json::from_slice::<Ack>(&line) {
+            if let Ok(ack) = serde_json::from_slice::<Ack>(line) {
                 let Some(Header { run, .. }) = header else { return Err(refusal("precedes the run's first line")) };
                 if ack.run != run {
                     return Err(refusal("belongs to another run than the first line"));
@@ -89,7 +91,7 @@ impl Witnessed {
                 }
                 recent.push_back(ack);
                 acknowledged += 1;
-            } else if let Ok(first) = serde_json::from_slice::<Header>(&line) {
+            } else if let Ok(first) = serde_json::from_slice::<Header>(line) {
                 if header.replace(first).is_some() {
                     return Err(refusal("begins a second run"));
                 }
@@ -107,23 +109,6 @@ impl Witnessed {
             return Err(Failure::usage("the lines are from another version of graven; verify them with that version"));
         }
         Ok(Witnessed { header, acknowledged, recent, foreign_lines })
-    }
-}
-
-/// The next line that ends in a newline.
-fn next_line(input: &mut impl BufRead) -> CliResult<Option<Vec<u8>>> {
-    let mut line = Vec::new();
-    input
-        .take(LINE_BYTES_MAX)
-        .read_until(b'\n', &mut line)
-        .map_err(|error| Failure::usage(format!("cannot read stdin: {error}")))?;
-
-    if line.ends_with(b"\n") {
-        Ok(Some(line))
-    } else if line.len() as u64 == LINE_BYTES_MAX {
-        Err(Failure::usage("stdin has a line of over 64 KiB; pass the lines that `graven bench cut write` has printed"))
-    } else {
-        Ok(None)
     }
 }
 
@@ -173,6 +158,21 @@ mod tests {
     }
 
     #[test]
+    fn lines_are_read_as_editors_and_shells_save_them() {
+        let with_blank_lines = LINES.replace("/d", "/d\u{10a}").replace('\n', "\r\n\r\n");
+        for text in [format!("\u{feff}{with_blank_lines}"), format!("\r\n{with_blank_lines}"), with_blank_lines] {
+            let utf16 = |order: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(order));
+            let cut_off = [utf16(u16::to_le_bytes), vec![b'{']].concat();
+
+            for saved in [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), cut_off] {
+                let witnessed = Witnessed::read(saved.as_slice()).expect("one run");
+                assert_eq!((witnessed.acknowledged, witnessed.foreign_lines), (2, 0));
+                assert_eq!(witnessed.header.mount_point, "/d\u{10a}");
+            }
+        }
+    }
+
+    #[test]
     fn lines_that_are_not_those_of_one_run_are_refused() {
         let (header, acks) = LINES.split_once('\n').expect("several lines");
         for (text, cause) in [
@@ -182,6 +182,9 @@ mod tests {
             (format!("{header}\n{}", acks.replace("ab", "cd")), "line 2 of stdin belongs to another run"),
             (LINES.replace("cut\":1", "cut\":2"), "another version"),
             ("x".repeat(100_000), "over 64 KiB"),
+            ("x\0".repeat(100_000), "over 64 KiB"),
+            (LINES.replace('\n', "\r"), "CR alone"),
+            (String::from_iter(LINES.chars().map(|ascii| format!("{ascii}\0\0\0"))), "UTF-32"),
         ] {
             let Err(Failure::Error(error)) = Witnessed::read(text.as_bytes()) else { panic!("accepted: {text}") };
             assert!(error.code.exit_code() == 2 && error.message.contains(cause), "{error:?}");

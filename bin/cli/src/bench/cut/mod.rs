@@ -26,6 +26,7 @@ mod directory;
 mod items;
 mod judgement;
 mod lines;
+mod saved_text;
 mod verify;
 mod write;
 
