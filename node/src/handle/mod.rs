@@ -26,6 +26,13 @@ use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
 pub use graven_replica::append::retries::sequence_used;
 use graven_replica::features::producers::KafkaProducer;
 use graven_replica::membership::Members;
+pub use graven_replica::workers::archive::reader::RecordReadError;
+pub use graven_replica::workers::archive::remote::ObjectFault;
+pub use graven_replica::workers::streams::directory::Entries;
+pub use graven_replica::workers::streams::merge::{Merge, Merged};
+pub use graven_replica::workers::streams::part::Append;
+pub use graven_replica::workers::streams::reader::StreamCursor;
+pub use graven_replica::workers::streams::time_search::{OldRecords, TimeQuery, TimeSearch};
 use graven_replica::{StreamOffset, View};
 use tokio::sync::watch;
 

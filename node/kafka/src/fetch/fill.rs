@@ -11,15 +11,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use graven_node::handle::{BudgetCharge, Following, StreamReads, lost_in_stream};
+use graven_node::handle::{
+    Append, BudgetCharge, Entries, Following, Merge, Merged, ObjectFault, RecordReadError, StreamCursor, StreamReads,
+    lost_in_stream,
+};
 use graven_protocol::streams::StreamStart;
 use graven_replica::features::streams::table::Stream;
-use graven_replica::workers::archive::reader::RecordReadError;
-use graven_replica::workers::archive::remote::ObjectFault;
-use graven_replica::workers::streams::directory::Entries;
-use graven_replica::workers::streams::merge::{Merge, Merged};
-use graven_replica::workers::streams::part::Append;
-use graven_replica::workers::streams::reader::StreamCursor;
 use graven_replica::{LogOffset, StreamOffset};
 use tokio::time::Instant;
 

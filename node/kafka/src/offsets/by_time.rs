@@ -5,9 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use graven_net::lock::lock;
-use graven_node::handle::{Partition, StreamReads};
+use graven_node::handle::{OldRecords, Partition, StreamReads, TimeQuery, TimeSearch};
 use graven_protocol::record_time::Clock;
-use graven_replica::workers::streams::time_search::{OldRecords, TimeQuery, TimeSearch};
 use graven_replica::{LogOffset, StreamOffset};
 use tracing::info;
 

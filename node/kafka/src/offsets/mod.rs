@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use graven_net::tls::Access;
-use graven_node::handle::Partition;
+use graven_node::handle::{Partition, TimeQuery};
 use graven_protocol::stream_retention::TrimStream;
-use graven_replica::workers::streams::time_search::TimeQuery;
 
 use self::by_time::TimedOffset;
 use super::errors::{Code, Error};
