@@ -107,6 +107,17 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         }
     }
 
+    /// The entries of the chunks that `other` does not share, in ascending order. They include all
+    /// entries that `other` lacks or has with another value.
+    pub(crate) fn not_shared_with<'a>(&'a self, other: &SharedMap<K, V>) -> impl Iterator<Item = (&'a K, &'a V)> {
+        let is_shared = |chunk: &Chunk<K, V>| {
+            let theirs = other.chunks.get(other.chunk_of(&chunk.entries[0].0));
+            theirs.is_some_and(|theirs| Arc::ptr_eq(&chunk.entries, &theirs.entries))
+        };
+        let own = self.chunks.iter().enumerate().filter(move |(_, chunk)| !is_shared(chunk));
+        own.flat_map(|(at, chunk)| self.iter_from(at, 0).take(chunk.entries.len()))
+    }
+
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
         let entries = self.chunks.iter_mut().flat_map(|chunk| Arc::make_mut(&mut chunk.entries).iter_mut());
         entries.map(|(key, value)| (&*key, value))
@@ -182,9 +193,17 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let Some((_, later)) = self.chunks.split_first() else { return (0, Err(0)) };
-        let chunk = later.partition_point(|chunk| chunk.lower_bound.borrow() <= key);
-        (chunk, self.chunks[chunk].entries.binary_search_by(|(found, _)| found.borrow().cmp(key)))
+        let chunk = self.chunk_of(key);
+        let Some(Chunk { entries, .. }) = self.chunks.get(chunk) else { return (0, Err(0)) };
+        (chunk, entries.binary_search_by(|(found, _)| found.borrow().cmp(key)))
+    }
+
+    fn chunk_of<Q: Ord + ?Sized>(&self, key: &Q) -> usize
+    where
+        K: Borrow<Q>,
+    {
+        let later = self.chunks.get(1..).unwrap_or_default();
+        later.partition_point(|chunk| chunk.lower_bound.borrow() <= key)
     }
 
     fn entries_mut(&mut self, chunk: usize) -> &mut Vec<(K, V)> {
@@ -206,7 +225,9 @@ impl<K: Debug, V: Debug> Debug for SharedMap<K, V> {
 
 impl<K: PartialEq, V: PartialEq> PartialEq for SharedMap<K, V> {
     fn eq(&self, other: &SharedMap<K, V>) -> bool {
-        self.iter().eq(other.iter())
+        let pairs = self.chunks.iter().zip(&other.chunks);
+        let shared = pairs.take_while(|(own, theirs)| Arc::ptr_eq(&own.entries, &theirs.entries)).count();
+        self.len == other.len && self.iter_from(shared, 0).eq(other.iter_from(shared, 0))
     }
 }
 
@@ -316,7 +337,7 @@ mod tests {
         fn a_map_and_its_earlier_clones_behave_like_btree_maps(runs in prop::collection::vec(run(), 1..12)) {
             let mut map = SharedMap::default();
             let mut model = BTreeMap::new();
-            let mut clones = Vec::new();
+            let mut clones: Vec<(SharedMap<u16, usize>, BTreeMap<u16, usize>)> = Vec::new();
 
             for (value, Run { first, step, count, inserts }) in runs.into_iter().enumerate() {
                 let mut key = first;
@@ -334,6 +355,11 @@ mod tests {
                     prop_assert!(map.range_from(start).eq(model.range::<u16, _>((start, Bound::Unbounded))));
                 }
                 prop_assert!(map.chunks.len() <= 2 + map.len() / (CHUNK_MAX / 4), "{} chunks", map.chunks.len());
+                for (earlier, earlier_model) in &clones {
+                    prop_assert_eq!(map == *earlier, model == *earlier_model);
+                    let differs = |(key, value): &(&u16, &usize)| earlier_model.get(*key) != Some(*value);
+                    prop_assert!(map.not_shared_with(earlier).filter(differs).eq(model.iter().filter(differs)));
+                }
                 clones.push((map.clone(), model.clone()));
             }
 

@@ -253,7 +253,7 @@ impl Admitted {
                 let first = |test: &dyn Fn(&WorkQueue) -> bool| {
                     queues.iter().take(partitions_max as usize).position(|queue| queue.is_some_and(test))
                 };
-                let has_hold = |queue: &WorkQueue| queue.unfinished.values().any(|delivery| delivery.hold == hold);
+                let has_hold = |queue: &WorkQueue| queue.unfinished.of_hold(hold).next().is_some();
                 let has_retaken = |queue: &WorkQueue| {
                     let mut named = offsets.iter().filter_map(|offset| queue.unfinished.get(offset));
                     named.any(|delivery| delivery.hold > hold && !delivery.error.is_empty())

@@ -57,10 +57,10 @@ impl LostHolds {
         let gone = self.of(*hold).filter(|(_, stream)| *stream == command.key.0).map(|(offset, _)| offset);
 
         // An acknowledgement of the whole hold passes over the records whose lease has been ended.
-        let unfinished = queue.unfinished.iter().take_while(|_| offsets.is_empty());
-        let ended = unfinished.filter(|(_, delivery)| delivery.hold == *hold && delivery.is_forfeited(now_ms));
+        let unfinished = queue.unfinished.of_hold(*hold).take_while(|_| offsets.is_empty());
+        let ended = unfinished.filter(|(_, delivery)| delivery.is_forfeited(now_ms));
 
-        foreign.extend(gone.filter(is_named).chain(ended.map(|(offset, _)| *offset)).map(|offset| offset.0));
+        foreign.extend(gone.filter(is_named).chain(ended.map(|(offset, _)| offset)).map(|offset| offset.0));
         foreign.sort_unstable();
         foreign.dedup();
     }
@@ -78,14 +78,15 @@ impl CursorCommand {
             self.change,
             CursorChange::Take { .. } | CursorChange::TakeIsolating { .. } | CursorChange::Moved(_)
         );
-        let unfinished = row.iter().filter(|_| may_take).flat_map(|queue| &queue.unfinished);
-        let forfeited = unfinished.filter(|(_, delivery)| delivery.is_forfeited(clock.now_ms));
-        let mut lost = Vec::from_iter(forfeited.map(|(offset, delivery)| (delivery.hold, *offset)));
+        let before = row.as_ref().filter(|_| may_take).map(|queue| queue.unfinished.records().clone());
 
         let applied = self.run(row, clock)?;
-        if let Some(queue) = row {
-            lost.retain(|(hold, offset)| queue.unfinished.get(offset).is_none_or(|delivery| delivery.hold != *hold));
-        }
+        let (Some(before), Some(queue)) = (before, row) else { return Some((applied, Vec::new())) };
+
+        let changed = before.not_shared_with(queue.unfinished.records());
+        let forfeited = changed.filter(|(_, delivery)| delivery.is_forfeited(clock.now_ms));
+        let mut lost = Vec::from_iter(forfeited.map(|(offset, delivery)| (delivery.hold, *offset)));
+        lost.retain(|(hold, offset)| queue.unfinished.get(offset).is_none_or(|delivery| delivery.hold != *hold));
         Some((applied, lost))
     }
 }

@@ -1,6 +1,7 @@
 //! Work queues: the cursors of streams, with their leases, retries and dead letters.
 
 pub mod commands;
+pub mod deliveries;
 pub(crate) mod growth;
 pub mod lost_holds;
 pub mod order;

@@ -139,10 +139,10 @@ impl WorkQueue {
     /// Whether an unfinished record is due for redelivery at `now_ms`.
     pub(super) fn has_due(&self, now_ms: u64) -> bool {
         if !self.is_ordered() {
-            return self.unfinished.values().any(|delivery| delivery.is_due(now_ms));
+            return self.unfinished.due(now_ms).next().is_some();
         }
         self.blocking().next().is_some_and(|(_, delivery)| delivery.is_due(now_ms))
-            && self.unfinished.values().all(|delivery| delivery.state != State::Held || delivery.has_expired(now_ms))
+            && self.unfinished.unexpired(now_ms).next().is_none()
     }
 
     /// Whether the queue may give out a new record now. `end` is the stream's next offset.
@@ -160,14 +160,13 @@ impl WorkQueue {
         clock: &mut Clock<'_>,
     ) -> Vec<StreamOffset> {
         let now_ms = clock.now_ms;
-        let blocking = self.blocking().count();
-        if blocking > 0 && !self.has_due(now_ms) {
+        if self.blocking().next().is_some() && !self.has_due(now_ms) {
             return Vec::new();
         }
 
         let ready = self.blocking().take_while(|(_, delivery)| delivery.is_due(now_ms) && !delivery.is_suspect);
         let mut offsets: Vec<StreamOffset> = ready.map(|(offset, _)| *offset).take(max).collect();
-        if offsets.len() == blocking {
+        if self.blocking().nth(offsets.len()).is_none() {
             self.add_new(&mut offsets, max, end);
             return offsets;
         }
@@ -178,8 +177,8 @@ impl WorkQueue {
         // Give all unfinished records an unused lease id, so that a previous worker cannot finish
         // them late.
         let void = clock.number();
-        for delivery in self.unfinished.values_mut() {
-            delivery.hold = void;
+        for offset in Vec::from_iter(self.unfinished.iter().map(|(offset, _)| *offset)) {
+            self.unfinished.update(offset, |delivery| delivery.hold = void);
         }
         offsets
     }
@@ -198,10 +197,10 @@ impl WorkQueue {
     /// Releases all leased records that come after a record awaiting redelivery, because the worker
     /// can no longer finish them in order.
     pub(super) fn release_later(&mut self, now_ms: u64) {
-        let later = self.unfinished.values_mut().skip_while(|delivery| delivery.state != State::Waiting);
-        for delivery in later.filter(|delivery| delivery.state == State::Held) {
-            delivery.state = State::Waiting;
-            delivery.until_ms = now_ms;
+        let later = self.unfinished.iter().skip_while(|(_, delivery)| delivery.state != State::Waiting);
+        let held = later.filter(|(_, delivery)| delivery.state == State::Held);
+        for offset in Vec::from_iter(held.map(|(offset, _)| *offset)) {
+            self.unfinished.update(offset, |delivery| delivery.release(now_ms));
         }
     }
 }

@@ -11,12 +11,12 @@
 //! so, the attempt is *excused*: it does not count, and is repeated while the queue gives out
 //! nothing else.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use graven_protocol::work::{Finished, Report, Terms, WORK_TEXT_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
+use super::deliveries::{Deliveries, offsets_of};
 use super::order::Order;
 use crate::offsets::StreamOffset;
 use crate::shares::Owner;
@@ -37,9 +37,9 @@ pub const LEASE_ENDED: &str = "the lease ended";
 /// The error text of a record that waits to be retried alone. Its lease expired on the final
 /// allowed attempt, possibly because of another record. The queue recognises this state by
 /// comparing the error text.
-const WAITS_TO_RUN_ALONE: &str = "the lease ended; the next attempt runs alone";
+pub(super) const WAITS_TO_RUN_ALONE: &str = "the lease ended; the next attempt runs alone";
 /// The error text that marks a leased record whose last attempt is being repeated in isolation.
-const RUNS_ALONE: &str = "the lease ended; this attempt runs alone";
+pub(super) const RUNS_ALONE: &str = "the lease ended; this attempt runs alone";
 /// Upper limit for two durations: how long a queue waits for other leases to end before it retries
 /// a record in isolation, and how long the isolated attempt blocks the queue. One slow job must not
 /// stop a queue for hours.
@@ -58,7 +58,7 @@ pub struct WorkQueue {
     /// The lowest offset that was never delivered to a worker.
     pub next: StreamOffset,
     /// The records below `next` that are not acknowledged, by offset.
-    pub unfinished: BTreeMap<StreamOffset, Delivery>,
+    pub unfinished: Deliveries,
     /// Number of records that were moved to the dead letter stream.
     pub failed: u64,
     /// Whether a worker has ever taken records. If so, only admins may move the cursor.
@@ -82,7 +82,7 @@ pub struct Delivery {
     /// Name of the worker that last leased the record. This name and the request id in `take`
     /// together identify a retried request.
     pub holder: String,
-    take: u64,
+    pub(super) take: u64,
     pub since_ms: u64,
     /// The end of the lease, or of the delay before redelivery.
     pub until_ms: u64,
@@ -134,34 +134,32 @@ pub(crate) enum LastAttemptPolicy {
 }
 
 /// Which records a queue may deliver now. Delivery is restricted while a record has to be retried
-/// in isolation. `K` identifies a record.
+/// in isolation. `K` identifies a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Deliverable<K> {
     Any,
-    Only(K),
+    Only(K, StreamOffset),
     Paused,
 }
 
-impl<K> Deliverable<K> {
-    /// Determines which records may be delivered now: any, only one, or none. `records` are the
-    /// unfinished records of one queue, or of all partitions of a topic.
-    pub(super) fn among<'a>(
-        mut records: impl Iterator<Item = (K, &'a Delivery)> + Clone,
-        now_ms: u64,
-    ) -> Deliverable<K> {
-        let mut leased = records
-            .clone()
-            .map(|(_, delivery)| delivery)
-            .filter(|delivery| delivery.state == State::Held && delivery.until_ms > now_ms);
+impl<K: Copy> Deliverable<K> {
+    /// Determines which records may be delivered now: any, only one, or none. `queues` is one
+    /// queue, or all partitions of a topic.
+    pub(super) fn among(queues: &[(K, &WorkQueue)], now_ms: u64) -> Deliverable<K> {
         let is_recent = |at_ms: u64| now_ms < at_ms.saturating_add(PAUSE_MS_MAX);
-        if leased.clone().any(|delivery| delivery.error == RUNS_ALONE && is_recent(delivery.since_ms)) {
+        let mut alone = queues.iter().flat_map(|(_, queue)| queue.unfinished.running_alone());
+        if alone.any(|(_, delivery)| delivery.until_ms > now_ms && is_recent(delivery.since_ms)) {
             return Deliverable::Paused;
         }
 
-        match records.find(|(_, delivery)| delivery.error == WAITS_TO_RUN_ALONE && delivery.is_due(now_ms)) {
+        let has_lease = || queues.iter().any(|(_, queue)| queue.unfinished.leased_beyond(now_ms).next().is_some());
+        let next_alone = queues.iter().find_map(|(key, queue)| {
+            Some((*key, queue.unfinished.waiting_to_run_alone().find(|(_, delivery)| delivery.is_due(now_ms))?))
+        });
+        match next_alone {
             None => Deliverable::Any,
-            Some((_, delivery)) if is_recent(delivery.until_ms) && leased.next().is_some() => Deliverable::Paused,
-            Some((record, _)) => Deliverable::Only(record),
+            Some((_, (_, delivery))) if is_recent(delivery.until_ms) && has_lease() => Deliverable::Paused,
+            Some((key, (offset, _))) => Deliverable::Only(key, offset),
         }
     }
 }
@@ -180,14 +178,14 @@ impl TimeSpan {
 }
 
 /// The time span in which a worker may have crashed while it held several leases. It is the span
-/// that the expired leases among `records` cover. Any lease that overlaps it may belong to that
+/// that the expired leases in `queues` cover. Any lease that overlaps it may belong to that
 /// worker, even if it has not expired yet. `None` if fewer than two leases overlap the span,
 /// because there is then no doubt which record to blame.
-pub(super) fn shared_span<'a>(records: impl Iterator<Item = &'a Delivery> + Clone, now_ms: u64) -> Option<TimeSpan> {
-    let expired = records.clone().filter(|delivery| delivery.has_expired(now_ms));
-    let spans = expired.map(|delivery| TimeSpan { since_ms: delivery.since_ms, until_ms: delivery.until_ms });
+pub(super) fn shared_span<K>(queues: &[(K, &WorkQueue)], now_ms: u64) -> Option<TimeSpan> {
+    let expired = queues.iter().flat_map(|(_, queue)| queue.unfinished.expired(now_ms));
+    let spans = expired.map(|(_, delivery)| TimeSpan { since_ms: delivery.since_ms, until_ms: delivery.until_ms });
     let span = spans.reduce(TimeSpan::union)?;
-    records.filter(|delivery| delivery.overlaps(span)).nth(1).map(|_| span)
+    queues.iter().flat_map(|(_, queue)| queue.unfinished.overlapping(span)).nth(1).map(|_| span)
 }
 
 /// The time of the command being applied, and the counter that assigns ids to leases and dead
@@ -208,23 +206,19 @@ impl Clock<'_> {
 }
 
 impl Delivery {
-    /// The time from which the record may be redelivered; `None` if the queue has given up on it.
-    fn due_ms(&self) -> Option<u64> {
-        match self.state {
-            State::Held => Some(self.until_ms.saturating_add(self.delay_ms(self.failures))),
-            State::Waiting => Some(self.until_ms),
-            State::Failed { .. } => None,
-        }
+    /// The time at which a leased record *expires*: its lease and its retry delay have both ended.
+    /// Its state shows that only when a worker next asks for records.
+    pub(super) fn expiry_ms(&self) -> u64 {
+        self.until_ms.saturating_add(self.delay_ms(self.failures))
     }
 
+    /// Whether the record may be redelivered.
     pub(super) fn is_due(&self, now_ms: u64) -> bool {
-        self.due_ms().is_some_and(|due| due <= now_ms)
-    }
-
-    /// Whether the record's lease and retry delay have both ended, although its state does not show
-    /// that yet. The state is updated only when a worker next asks for records.
-    pub(super) fn has_expired(&self, now_ms: u64) -> bool {
-        self.state == State::Held && self.is_due(now_ms)
+        match self.state {
+            State::Held => self.expiry_ms() <= now_ms,
+            State::Waiting => self.until_ms <= now_ms,
+            State::Failed { .. } => false,
+        }
     }
 
     /// Whether the record's lease overlaps this time span.
@@ -256,6 +250,12 @@ impl Delivery {
         self.take = terms.take;
         self.attempts = terms.attempts;
         self.retry_ms = terms.retry_ms;
+    }
+
+    /// Ends the lease without counting an attempt. The record is redelivered from `due_ms` on.
+    pub(super) fn release(&mut self, due_ms: u64) {
+        self.state = State::Waiting;
+        self.until_ms = due_ms;
     }
 
     /// Records a failure at `at_ms`. Schedules a redelivery, or gives up if the attempts are used
@@ -303,6 +303,12 @@ impl Delivery {
         self.is_in_batch && self.is_suspect
     }
 
+    /// Whether the expiry of the current lease would make the record a dead letter, although the
+    /// attempt does not run in isolation.
+    pub(super) fn needs_excuse(&self) -> bool {
+        self.state == State::Held && !self.is_in_batch && self.is_last_attempt() && self.error != RUNS_ALONE
+    }
+
     fn is_last_attempt(&self) -> bool {
         self.failures.saturating_add(1) >= self.attempts
     }
@@ -332,7 +338,7 @@ impl WorkQueue {
     /// The offset of the first record that is not acknowledged.
     #[must_use]
     pub fn offset(&self) -> StreamOffset {
-        self.unfinished.keys().next().map_or(self.next, |first| self.next.min(*first))
+        self.unfinished.iter().next().map_or(self.next, |(first, _)| self.next.min(*first))
     }
 
     /// Whether a worker that asks at `now_ms` would find new records, or records due for
@@ -343,22 +349,20 @@ impl WorkQueue {
         (has_new || self.has_due(now_ms)) && self.deliverable(now_ms) != Deliverable::Paused
     }
 
-    fn deliverable(&self, now_ms: u64) -> Deliverable<StreamOffset> {
-        Deliverable::among(self.unfinished.iter().map(|(offset, delivery)| (*offset, delivery)), now_ms)
+    fn deliverable(&self, now_ms: u64) -> Deliverable<()> {
+        Deliverable::among(&[((), self)], now_ms)
     }
 
     /// Handles a cluster outage that began at `since_ms`. If a lease that was running at that time
     /// expires, the expiry does not count as a failed attempt.
     pub(crate) fn excuse_outage(&mut self, since_ms: u64) {
-        for delivery in self.unfinished.values_mut() {
-            if delivery.state == State::Held && delivery.until_ms > since_ms {
-                delivery.excuse();
-            }
+        for offset in offsets_of(self.unfinished.leased_beyond(since_ms)) {
+            self.unfinished.update(offset, Delivery::excuse);
         }
     }
 
     pub(crate) fn has_dead_letters(&self) -> bool {
-        self.unfinished.values().any(Delivery::is_failed)
+        self.unfinished.failed(0..=u64::MAX).next().is_some()
     }
 
     /// Upper bound of the size of the unfinished records in a checkpoint.
@@ -369,14 +373,20 @@ impl WorkQueue {
     /// Acknowledges all records before `offset`. Failed records stay until they are moved to
     /// `STREAM/failed`.
     pub(crate) fn advance(&mut self, offset: StreamOffset) {
-        self.unfinished.retain(|at, delivery| *at >= offset || delivery.is_failed());
+        let passed = self.unfinished.iter().take_while(|(at, _)| **at < offset);
+        for at in Vec::from_iter(passed.filter(|(_, delivery)| !delivery.is_failed()).map(|(at, _)| *at)) {
+            self.unfinished.remove(at);
+        }
         self.next = self.next.max(offset);
     }
 
     /// Moves the cursor to `offset`, forwards or backwards, and discards its unfinished records.
     /// Only failed records before `offset` are kept, until they are moved to `STREAM/failed`.
     pub(crate) fn set(&mut self, offset: StreamOffset) {
-        self.unfinished.retain(|at, delivery| *at < offset && delivery.is_failed());
+        let before = std::mem::take(&mut self.unfinished);
+        for (at, failed) in before.failed(0..=u64::MAX).filter(|(at, _)| *at < offset) {
+            self.unfinished.update(at, |delivery| delivery.clone_from(failed));
+        }
         self.next = offset;
     }
 
@@ -392,13 +402,14 @@ impl WorkQueue {
         let now_ms = clock.now_ms;
 
         // A retried request gets the same records again.
-        if let Some(&Delivery { hold, .. }) = self.unfinished.values().find(|delivery| delivery.is_taken_by(terms)) {
+        if let Some(hold) = self.unfinished.hold_of_request(terms) {
             self.report(hold, &[], &Report::Extend(terms.lease_ms), clock);
-            return (hold, self.held_by(hold).map(|(offset, delivery)| (offset, delivery.failures + 1)).collect());
+            let held = self.unfinished.of_hold(hold).filter(|(_, delivery)| delivery.state == State::Held);
+            return (hold, held.map(|(offset, delivery)| (offset, delivery.failures + 1)).collect());
         }
 
         if blame == LastAttemptPolicy::Isolated
-            && let Some(span) = shared_span(self.unfinished.values(), now_ms)
+            && let Some(span) = shared_span(&[((), &*self)], now_ms)
         {
             self.excuse_last_attempts(span);
         }
@@ -407,11 +418,11 @@ impl WorkQueue {
         let deliverable =
             if blame == LastAttemptPolicy::Isolated { self.deliverable(now_ms) } else { Deliverable::Any };
         let offsets = match deliverable {
-            Deliverable::Any | Deliverable::Only(_) if self.is_ordered() => {
+            Deliverable::Any | Deliverable::Only(..) if self.is_ordered() => {
                 self.choose_in_order(terms.max as usize, stored.end, clock)
             }
             Deliverable::Any => self.choose(terms.max as usize, stored.end, now_ms),
-            Deliverable::Only(offset) => vec![offset],
+            Deliverable::Only((), offset) => vec![offset],
             Deliverable::Paused => Vec::new(),
         };
         if offsets.is_empty() {
@@ -422,9 +433,7 @@ impl WorkQueue {
         let until_ms = now_ms.saturating_add(terms.lease_ms);
         self.has_workers = true;
 
-        let mut taken = Vec::with_capacity(offsets.len());
-        for &offset in &offsets {
-            let delivery = self.unfinished.entry(offset).or_default();
+        let lease = |delivery: &mut Delivery| {
             delivery.lease(hold, terms, TimeSpan { since_ms: now_ms, until_ms });
             delivery.is_in_batch = offsets.len() > 1;
             if deliverable != Deliverable::Any {
@@ -435,20 +444,20 @@ impl WorkQueue {
                 // queue.
                 LEASE_ENDED.clone_into(&mut delivery.error);
             }
-            taken.push((offset, delivery.failures + 1));
-        }
-        (hold, taken)
+            delivery.failures + 1
+        };
+        (hold, offsets.iter().map(|&offset| (offset, self.unfinished.update(offset, lease))).collect())
     }
 
     /// Picks the offsets to lease to a worker. A record that has failed before is leased alone.
-    /// Otherwise up to `max` records are leased, with redeliveries before new records.
+    /// Otherwise up to `max` records are leased, with redeliveries before new records. The expired
+    /// leases must have been ended.
     fn choose(&mut self, max: usize, end: StreamOffset, now_ms: u64) -> Vec<StreamOffset> {
-        let mut due = self.unfinished.iter().filter(|(_, delivery)| delivery.is_due(now_ms)).peekable();
+        let mut due = self.unfinished.due_by_offset(now_ms).peekable();
         if let Some((offset, _)) = due.next_if(|(_, delivery)| delivery.is_suspect) {
-            return vec![*offset];
+            return vec![offset];
         }
-        let mut offsets: Vec<StreamOffset> =
-            due.filter(|(_, delivery)| !delivery.is_suspect).map(|(offset, _)| *offset).take(max).collect();
+        let mut offsets = offsets_of(due.filter(|(_, delivery)| !delivery.is_suspect).take(max));
         self.add_new(&mut offsets, max, end);
         offsets
     }
@@ -466,10 +475,8 @@ impl WorkQueue {
     /// expires, the attempt does not count. A worker may have crashed during `span` because of
     /// another record (see [`shared_span`]).
     fn excuse_last_attempts(&mut self, span: TimeSpan) {
-        for delivery in self.unfinished.values_mut().filter(|delivery| delivery.overlaps(span)) {
-            if delivery.is_last_attempt() && delivery.error != RUNS_ALONE {
-                delivery.excuse();
-            }
+        for offset in offsets_of(self.unfinished.to_excuse(span)) {
+            self.unfinished.update(offset, Delivery::excuse);
         }
     }
 
@@ -484,26 +491,20 @@ impl WorkQueue {
     /// Counts expired leases as failures. Also turns into dead letters the unfinished records
     /// before `first`, the stream's first untrimmed offset.
     fn notice_losses(&mut self, first: StreamOffset, clock: &mut Clock<'_>) {
-        let now_ms = clock.now_ms;
-        for (offset, delivery) in self.unfinished.iter_mut().filter(|(_, delivery)| delivery.is_due(now_ms)) {
-            if *offset < first {
-                delivery.give_up(TRIMMED, 1, clock);
-            } else if delivery.state == State::Held {
-                delivery.end_lease(clock);
-            }
+        let mut lost = offsets_of(self.unfinished.due_by_offset(clock.now_ms).take_while(|(at, _)| *at < first));
+        lost.extend(self.unfinished.expired(clock.now_ms).map(|(offset, _)| offset));
+        // Dead letters get their serial numbers in the order of their offsets.
+        lost.sort_unstable();
+        for offset in lost {
+            self.unfinished.update(offset, |delivery| {
+                if offset < first { delivery.give_up(TRIMMED, 1, clock) } else { delivery.end_lease(clock) }
+            });
         }
 
         if self.next < first && self.unfinished.len() < UNFINISHED_MAX {
-            self.unfinished.entry(self.next).or_default().give_up(TRIMMED, first - self.next, clock);
+            self.unfinished.update(self.next, |delivery| delivery.give_up(TRIMMED, first - self.next, clock));
             self.next = first;
         }
-    }
-
-    fn held_by(&self, hold: u64) -> impl Iterator<Item = (StreamOffset, &Delivery)> {
-        self.unfinished
-            .iter()
-            .filter(move |(_, delivery)| delivery.hold == hold && delivery.state == State::Held)
-            .map(|(at, delivery)| (*at, delivery))
     }
 
     /// Applies a worker's report (ack, fail, release or extend) to `offsets` of the lease `hold`.
@@ -515,13 +516,12 @@ impl WorkQueue {
         report: &Report,
         clock: &mut Clock<'_>,
     ) -> Finished {
-        let all = || self.held_by(hold).map(|(offset, _)| offset).collect();
-        let offsets = if offsets.is_empty() { all() } else { offsets.to_vec() };
+        let offsets = if offsets.is_empty() { self.unfinished.held_by(hold).collect() } else { offsets.to_vec() };
         let ack_limit = self.ack_limit(&offsets);
         let mut foreign = Vec::new();
 
         for offset in offsets {
-            let Some(delivery) = self.unfinished.get_mut(&offset) else {
+            let Some(delivery) = self.unfinished.get(&offset) else {
                 // A record that is not among the unfinished records was either acknowledged, or the
                 // cursor was moved back to before it. In the second case, tell the worker that it
                 // no longer holds the record.
@@ -534,14 +534,15 @@ impl WorkQueue {
             match (report, delivery.state) {
                 _ if delivery.hold != hold => foreign.push(offset),
                 (Report::Ack, _) if offset > ack_limit => foreign.push(offset),
-                (Report::Ack, State::Held | State::Waiting) => drop(self.unfinished.remove(&offset)),
-                (Report::Extend(ms), State::Held) => {
-                    delivery.until_ms = delivery.until_ms.max(clock.now_ms.saturating_add(*ms))
+                (Report::Ack, State::Held | State::Waiting) => self.unfinished.remove(offset),
+                (Report::Extend(ms), State::Held) => self.unfinished.update(offset, |delivery| {
+                    delivery.until_ms = delivery.until_ms.max(clock.now_ms.saturating_add(*ms));
+                }),
+                (Report::Fail(error), State::Held) => {
+                    self.unfinished.update(offset, |delivery| delivery.fail(error, clock.now_ms, clock));
                 }
-                (Report::Fail(error), State::Held) => delivery.fail(error, clock.now_ms, clock),
                 (Report::Release(ms), State::Held) => {
-                    delivery.state = State::Waiting;
-                    delivery.until_ms = clock.now_ms.saturating_add(*ms);
+                    self.unfinished.update(offset, |delivery| delivery.release(clock.now_ms.saturating_add(*ms)));
                 }
                 (Report::Ack | Report::Extend(_), _) => foreign.push(offset),
                 // The record is no longer leased, so this is a retry of an earlier report. Ignore
@@ -554,7 +555,7 @@ impl WorkQueue {
             self.release_later(clock.now_ms);
         }
         Finished {
-            held: self.held_by(hold).map(|(offset, _)| offset.0).collect(),
+            held: self.unfinished.held_by(hold).map(|offset| offset.0).collect(),
             foreign: foreign.into_iter().map(|offset| offset.0).collect(),
         }
     }
@@ -565,11 +566,11 @@ impl WorkQueue {
     pub(crate) fn skip(&mut self, offsets: &[StreamOffset], error: &str, end: StreamOffset, clock: &mut Clock<'_>) {
         for offset in offsets {
             if *offset == self.next && *offset < end {
-                self.unfinished.entry(*offset).or_default();
+                self.unfinished.update(*offset, |_| ());
                 self.next += 1;
             }
-            if let Some(delivery) = self.unfinished.get_mut(offset).filter(|delivery| !delivery.is_failed()) {
-                delivery.give_up(error, 1, clock);
+            if self.unfinished.get(offset).is_some_and(|delivery| !delivery.is_failed()) {
+                self.unfinished.update(*offset, |delivery| delivery.give_up(error, 1, clock));
             }
         }
     }
@@ -577,22 +578,23 @@ impl WorkQueue {
     /// Ends the redelivery delay of the records at `offsets`, so that they are due now. Empty
     /// `offsets` means all records that wait for redelivery.
     pub(crate) fn retry(&mut self, offsets: &[StreamOffset], now_ms: u64) {
-        let waiting = self.unfinished.iter_mut().filter(|(_, delivery)| delivery.state == State::Waiting);
-        for (_, delivery) in waiting.filter(|(offset, _)| offsets.is_empty() || offsets.contains(offset)) {
-            delivery.until_ms = delivery.until_ms.min(now_ms);
+        let offsets = if offsets.is_empty() { offsets_of(self.unfinished.waiting()) } else { offsets.to_vec() };
+        for offset in offsets {
+            if self.unfinished.get(&offset).is_some_and(|delivery| delivery.state == State::Waiting) {
+                self.unfinished.update(offset, |delivery| delivery.until_ms = delivery.until_ms.min(now_ms));
+            }
         }
     }
 
     /// Removes the failed records with serial numbers up to `last`, after the leader has appended
     /// them to `STREAM/failed`.
     pub(crate) fn moved(&mut self, last: u64) {
-        self.unfinished.retain(|_, delivery| match delivery.state {
-            State::Failed { number, records } if number <= last => {
+        for offset in offsets_of(self.unfinished.failed(0..=last)) {
+            if let Some(Delivery { state: State::Failed { records, .. }, .. }) = self.unfinished.get(&offset) {
                 self.failed += records;
-                false
             }
-            _ => true,
-        });
+            self.unfinished.remove(offset);
+        }
     }
 }
 
@@ -638,7 +640,7 @@ mod tests {
         assert_eq!(again, [(StreamOffset(0), 1)], "alone, and the batch's failure does not count");
         let finished = at(70_000, |clock| queue.report(late, &[0, 1].map(StreamOffset), &Report::Ack, clock));
         assert_eq!(finished.foreign, [0]);
-        assert_eq!(Vec::from_iter(queue.unfinished.into_keys()), [0, 2].map(StreamOffset));
+        assert_eq!(Vec::from_iter(queue.unfinished.iter().map(|(offset, _)| offset.0)), [0, 2]);
     }
 
     #[test]
@@ -653,7 +655,10 @@ mod tests {
                 &at(2, |clock| queue.take(&terms, stored(5, 9), LastAttemptPolicy::Isolated, clock))
             )
         );
-        assert!(matches!(queue.unfinished[&StreamOffset(0)].state, State::Failed { records: 5, .. }));
+        assert!(matches!(
+            queue.unfinished.get(&StreamOffset(0)).expect("failed").state,
+            State::Failed { records: 5, .. }
+        ));
     }
 
     /// Runs a worker that has up to four leases at once, and that crashes on every seventh record.
@@ -673,7 +678,7 @@ mod tests {
             }
         }
         assert!(queue.next == StreamOffset(30) && queue.unfinished.values().all(Delivery::is_failed), "{queue:?}");
-        queue.unfinished.into_keys().map(|offset| offset.0).collect()
+        queue.unfinished.iter().map(|(offset, _)| offset.0).collect()
     }
 
     #[test]

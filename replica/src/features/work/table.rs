@@ -361,7 +361,6 @@ impl StreamCursors {
 
     fn apply_batch(&mut self, CursorBatch { time_ms, commands }: &CursorBatch) {
         // Remove each cursor from the table once, run all its commands, and reinsert it.
-        // Reinserting per command would scan its unfinished records each time.
         let mut touched = BTreeMap::new();
         for command in commands {
             match command.change {

@@ -1,6 +1,7 @@
 //! Cursors, groups and retention together, on a replica.
 
 mod growth;
+mod indexes;
 mod lost_holds;
 mod new_streams;
 mod order;

@@ -23,7 +23,7 @@ use graven_protocol::work::Terms;
 
 use super::commands::{Queued, StreamCursorQueue, Trial, missing};
 use super::order::Order;
-use super::queue::{Deliverable, Delivery, UNFINISHED_MAX, WorkQueue, shared_span};
+use super::queue::{Deliverable, UNFINISHED_MAX, WorkQueue, shared_span};
 use super::table::{Applied, CursorChange, CursorCommand, StreamCursors};
 use crate::commands::queue::Command;
 use crate::effect::{Answer, Rejection, RequestId};
@@ -34,6 +34,9 @@ use crate::shares::Submitter;
 
 /// Maximum number of queues for which the leader remembers which partition is served next.
 const ROTATIONS_MAX: usize = 4096;
+/// [`StreamCursors::available`] counts at most this many redeliveries. Its caller asks again when
+/// they are leased.
+const REDELIVERIES_COUNTED_MAX: usize = 64;
 
 /// A request that acts on a cursor in all partitions of a topic; see
 /// [`Replica::submit`](crate::Replica::submit). A request to lease records is answered with
@@ -295,7 +298,7 @@ impl Request<'_, '_> {
         self.end_leases(backlog)?;
 
         let queues = self.queues(backlog);
-        let unfinished = deliveries(&queues).count();
+        let unfinished = count_unfinished(&queues);
         let mut is_full = unfinished >= UNFINISHED_MAX && backlog.order == Order::Any;
         let mut refusal = backlog.incomplete.clone();
 
@@ -352,18 +355,20 @@ impl Request<'_, '_> {
     fn end_leases(&mut self, backlog: &Backlog) -> Result<(), Rejection> {
         let now_ms = self.trial.time_ms;
         let queues = self.queues(backlog);
-        let span = shared_span(deliveries(&queues).map(|(_, delivery)| delivery), now_ms).unwrap_or_default();
-        let is_concerned = |delivery: &Delivery| delivery.has_expired(now_ms) || delivery.overlaps(span);
-        let concerned = queues.iter().filter(|(_, queue)| queue.unfinished.values().any(is_concerned));
+        let shared = shared_span(&queues, now_ms);
+        let concerned = queues.iter().filter(|(_, queue)| {
+            let overlapping = shared.into_iter().flat_map(|span| queue.unfinished.overlapping(span));
+            queue.unfinished.expired(now_ms).chain(overlapping).next().is_some()
+        });
+
+        let span = shared.unwrap_or_default();
         let end = CursorChange::EndLeases { since_ms: span.since_ms, until_ms: span.until_ms };
         self.run_all(concerned.map(|(busy, _)| self.command(&busy.stream, end.clone())).collect())
     }
 }
 
-/// Iterates over the unfinished records of all `queues`. Each record comes with the `K` that its
-/// queue is paired with.
-fn deliveries<'a, K: Copy>(queues: &'a [(K, &'a WorkQueue)]) -> impl Iterator<Item = (K, &'a Delivery)> + Clone {
-    queues.iter().flat_map(|(label, queue)| queue.unfinished.values().map(move |delivery| (*label, delivery)))
+fn count_unfinished<K>(queues: &[(K, &WorkQueue)]) -> usize {
+    queues.iter().map(|(_, queue)| queue.unfinished.len()).sum()
 }
 
 /// A partition that may have records for a take request.
@@ -377,12 +382,12 @@ struct Candidate<'s> {
 
 /// The partitions that a take request tries, in order.
 fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, now_ms: u64) -> Vec<Candidate<'s>> {
-    if let Some((busy, _)) = deliveries(queues).find(|(_, delivery)| delivery.is_taken_by(terms)) {
+    if let Some(&(busy, _)) = queues.iter().find(|(_, queue)| queue.unfinished.hold_of_request(terms).is_some()) {
         return vec![Candidate { busy, is_urgent: true }];
     }
-    match Deliverable::among(deliveries(queues), now_ms) {
+    match Deliverable::among(queues, now_ms) {
         Deliverable::Paused => Vec::new(),
-        Deliverable::Only(busy) => vec![Candidate { busy, is_urgent: true }],
+        Deliverable::Only(busy, _) => vec![Candidate { busy, is_urgent: true }],
         Deliverable::Any => {
             let (before, from) = queues.split_at(queues.partition_point(|(busy, _)| busy.number < first));
             let ready = from.iter().chain(before).filter_map(|(busy, queue)| {
@@ -470,18 +475,19 @@ impl StreamCursors {
 
         let ends = partitions.iter().map(|stream| stream.next_offset()).zip(&all);
         let ahead = ends.clone().map(|(end, queue)| end.since(queue.map_or(StreamOffset::ZERO, |queue| queue.next)));
-        let room = UNFINISHED_MAX.saturating_sub(deliveries(&queues).count()) as u64;
+        let room = UNFINISHED_MAX.saturating_sub(count_unfinished(&queues)) as u64;
         let new = ahead.sum::<u64>().min(room);
         let ready = ends.filter(|&(end, queue)| {
             queue.map_or(end > StreamOffset::ZERO, |queue| queue.has_new(end) || queue.has_due(now_ms))
         });
 
-        Some(match Deliverable::among(deliveries(&queues), now_ms) {
+        Some(match Deliverable::among(&queues, now_ms) {
             Deliverable::Paused => 0,
-            Deliverable::Only(()) => 1,
+            Deliverable::Only(..) => 1,
             Deliverable::Any if queues.iter().any(|(_, queue)| queue.is_ordered()) => ready.count() as u64,
             Deliverable::Any => {
-                new + deliveries(&queues).filter(|(_, delivery)| delivery.is_due(now_ms)).count() as u64
+                let due = queues.iter().flat_map(|(_, queue)| queue.unfinished.due(now_ms));
+                new + due.take(REDELIVERIES_COUNTED_MAX).count() as u64
             }
         })
     }

@@ -125,9 +125,11 @@ impl Work {
     /// It has passed a record that nobody has acknowledged, or has broken its order.
     pub fn shows(&self, node: u64, stream: u64, queue: &WorkQueue) -> Checked {
         let is_unfinished = |offset: StreamOffset| {
-            queue.unfinished.range(..=offset).next_back().is_some_and(|(first, it)| match it.state {
-                State::Failed { records, .. } => offset < *first + records,
-                _ => offset == *first,
+            queue.unfinished.iter().take_while(|(at, _)| **at <= offset).last().is_some_and(|(first, it)| {
+                match it.state {
+                    State::Failed { records, .. } => offset < *first + records,
+                    _ => offset == *first,
+                }
             })
         };
         let is_lost = |offset: &u64| !is_unfinished(StreamOffset(*offset)) && !self.is_acknowledged(stream, *offset);
