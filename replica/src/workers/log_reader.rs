@@ -13,6 +13,13 @@ use crate::effect::View;
 use crate::offsets::LogOffset;
 use crate::workers::archive::reader::{Archived, RecordReadError, RecordReader};
 
+/// Maximum number of archived bytes that are downloaded ahead of a reader. A bucket that is 50 ms
+/// away can then deliver about 300 MB/s.
+const PREFETCH_BYTES_MAX: u64 = 16 << 20;
+/// A reader gets this multiple of the archived bytes that it has read downloaded ahead, so that a
+/// short read causes few downloads.
+const PREFETCH_FACTOR: u64 = 8;
+
 /// A reader's position in the log. It yields committed records in order, and reports any that were
 /// trimmed before they could be read.
 #[derive(Debug, Clone)]
@@ -27,6 +34,8 @@ pub struct ReadCursor {
     passed: Index,
     /// Records that were prefetched from the archive and not yet returned to the reader.
     archived: Archived,
+    /// The size of the frames that the reader has received from the archive.
+    archived_bytes: u64,
 }
 
 /// What the owner of a [`ReadCursor`] must do next.
@@ -54,7 +63,14 @@ impl ReadCursor {
     /// A cursor that starts at offset `next`, which may be beyond the end of the log.
     #[must_use]
     pub fn new(next: LogOffset) -> ReadCursor {
-        ReadCursor { next, entry: None, told: None, passed: Index::ZERO, archived: Archived::default() }
+        ReadCursor {
+            next,
+            entry: None,
+            told: None,
+            passed: Index::ZERO,
+            archived: Archived::default(),
+            archived_bytes: 0,
+        }
     }
 
     /// Offset of the next record to return. The offset jumps forward if records are trimmed before
@@ -139,6 +155,7 @@ impl ReadCursor {
             self.next = LogOffset(frame.next_offset());
             found.push(frame);
         }
+        self.archived_bytes += bytes as u64;
         self.forget_archived();
         found
     }
@@ -172,6 +189,7 @@ impl ReadCursor {
                     Ok(Some(index)) => Index(index),
                     Ok(None) => return Ok(found),
                     Err(ReadError::Trimmed { .. }) => {
+                        records.prefetch(self.next, PREFETCH_BYTES_MAX.min(PREFETCH_FACTOR * self.archived_bytes));
                         self.archived = records.archived(self.next, max_bytes)?;
                         return Ok(self.take_archived(max_bytes));
                     }

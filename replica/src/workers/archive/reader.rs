@@ -20,6 +20,8 @@ use crate::workers::streams::directory::Directories;
 
 /// Maximum number of open files. Each takes a file descriptor, or up to 200 KB for its index.
 const OPEN_MAX: usize = 64;
+/// A file counts as at least this much of a prefetch, which thus opens only a few files.
+const PREFETCHED_FILE_BYTES_MIN: u64 = 1 << 20;
 
 /// Why records cannot be read on this node.
 #[derive(Debug)]
@@ -352,6 +354,36 @@ impl RecordReader {
         self.archived_in(offset..log_begins, max_bytes)
     }
 
+    /// Begins to download the next `max_bytes` of the archive for a reader of the log that is at
+    /// `offset`. Best effort: the read of a file reports its faults.
+    pub(crate) fn prefetch(&self, offset: LogOffset, max_bytes: u64) {
+        if self.shared.remote.objects.get().is_none() {
+            return;
+        }
+
+        for class in [FileClass::Main, FileClass::Compacted] {
+            let mut start = offset;
+            let mut left = max_bytes;
+            while left > 0
+                && let Some((file, end)) = self.packed_from(class, start)
+                && let Some(bytes) = window::prefetch(&file, self.cache(), start, left)
+            {
+                left = left.saturating_sub(bytes.max(PREFETCHED_FILE_BYTES_MIN));
+                start = end;
+            }
+        }
+    }
+
+    /// The first file of `class` that ends after `offset`, with the offset of that end. `None`
+    /// unless it is a packed file that can be opened.
+    fn packed_from(&self, class: FileClass, offset: LogOffset) -> Option<(Arc<PackedFile>, LogOffset)> {
+        let mut file_table = self.file_table();
+        let list = Arc::clone(&file_table.list);
+        let file = next_file(&list, class, offset)?;
+        let Opened::Packed(packed) = self.open(&mut file_table, file)? else { return None };
+        Some((packed, file.next_offset()))
+    }
+
     fn archived_in(&self, offsets: Range<LogOffset>, max_bytes: usize) -> Result<Archived, RecordReadError> {
         let offset = offsets.start;
         let mut file_table = self.file_table();
@@ -501,8 +533,12 @@ impl RecordReader {
 /// The first file that ends after `offset`, in each of the archive's two sequences of files (main
 /// and compacted).
 fn next_files(list: &FileList, offset: LogOffset) -> impl Iterator<Item = &ArchiveFile> {
-    let classes = [FileClass::Main, FileClass::Compacted].map(|class| list.files_of(class));
-    classes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset() <= offset)))
+    [FileClass::Main, FileClass::Compacted].into_iter().filter_map(move |class| next_file(list, class, offset))
+}
+
+fn next_file(list: &FileList, class: FileClass, offset: LogOffset) -> Option<&ArchiveFile> {
+    let files = list.files_of(class);
+    files.get(files.partition_point(|file| file.next_offset() <= offset))
 }
 
 /// The archive files whose offset ranges include `offset`.

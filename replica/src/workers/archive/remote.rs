@@ -29,6 +29,9 @@ pub trait Objects: Send + Sync {
     /// Announces that `range` will probably be read from its start on. Does not block.
     fn announce(&self, _key: &str, _range: Range<u64>) {}
 
+    /// Requests `range` ahead of its read, if there is room for it. Does not block.
+    fn prefetch(&self, _key: &str, _range: Range<u64>) {}
+
     /// Forgets all cached bytes of the object.
     fn discard(&self, key: &str);
 }
@@ -105,8 +108,7 @@ impl Remote {
         let remote = Arc::clone(self);
         let id = file.id;
         let index_at = file.index().start;
-        let objects = self.objects.get().cloned();
-        let announced_key = key.clone();
+        let object = self.objects.get().map(|objects| RemoteObject { objects: Arc::clone(objects), key: key.clone() });
 
         let read = move |range: Range<u64>, crc: u32| {
             if let Some(at) = range.start.checked_sub(index_at) {
@@ -119,9 +121,15 @@ impl Remote {
         };
 
         let mut packed = PackedFile::new(file, Box::new(read))?;
-        packed.announce = objects.map(|objects| Box::new(move |range| objects.announce(&announced_key, range)) as _);
+        packed.object = object;
         Some(packed)
     }
+}
+
+/// The bucket's object that holds the blocks of a [`PackedFile`].
+pub(super) struct RemoteObject {
+    pub(super) objects: Arc<dyn Objects>,
+    pub(super) key: String,
 }
 
 fn damaged(key: &str, Range { start, end }: &Range<u64>) -> ObjectFault {

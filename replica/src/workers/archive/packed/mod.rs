@@ -29,6 +29,7 @@ pub(crate) use self::builder::Builder;
 pub(crate) use self::cache::Cache;
 use self::numbers::{Extent, put_numbers, read_numbers};
 pub(crate) use self::row::Row;
+use super::remote::RemoteObject;
 use crate::codec::{Fields, put_varint};
 use crate::features::archive::table::{ArchiveFile, FileId};
 use crate::offsets::{LogOffset, LogPosition};
@@ -41,8 +42,8 @@ pub(crate) struct PackedFile {
     pub(crate) first_offset: LogOffset,
     bytes: u64,
     read: Box<Read>,
-    /// For a file in the bucket: announces a range that a reader will probably need.
-    pub(super) announce: Option<Box<dyn Fn(Range<u64>) + Send + Sync>>,
+    /// Set if the file is read from the bucket.
+    pub(super) object: Option<RemoteObject>,
     root: Root,
 }
 
@@ -158,14 +159,7 @@ impl PackedFile {
     pub(super) fn new(file: &ArchiveFile, read: Box<Read>) -> Option<PackedFile> {
         let (range, crc) = file.root()?;
         let root = Root::decode(&read(range, crc).filter(|bytes| crc32fast::hash(bytes) == crc)?)?;
-        Some(PackedFile {
-            id: file.id,
-            first_offset: file.first_offset(),
-            bytes: file.bytes,
-            read,
-            announce: None,
-            root,
-        })
+        Some(PackedFile { id: file.id, first_offset: file.first_offset(), bytes: file.bytes, read, object: None, root })
     }
 
     fn load(&self, extent: &Extent) -> Option<Bytes> {
@@ -198,10 +192,10 @@ impl PackedFile {
 
     /// Starts a read-ahead of the stream's blocks, which are contiguous, from `row` on.
     pub(crate) fn read_ahead(&self, cache: &Cache, row: &Row) {
-        if let Some(announce) = self.announce.as_ref().filter(|_| row.records > 0)
+        if let Some(RemoteObject { objects, key }) = self.object.as_ref().filter(|_| row.records > 0)
             && let Some(Some(last)) = self.row_before(cache, row.stream, LogPosition::MAX)
         {
-            announce(row.block.at..last.block.range().end.min(self.bytes));
+            objects.announce(key, row.block.at..last.block.range().end.min(self.bytes));
         }
     }
 

@@ -4,7 +4,7 @@
 //! Such a range is a *window*. A block that straddles two windows is decoded twice, and each active
 //! stream has such a block. So windows should grow with the number of active streams.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,6 +18,7 @@ use graven_raft::Index;
 use super::numbers::Extent;
 use super::{ArchivedBatch, Cache, PackedFile};
 use crate::offsets::LogOffset;
+use crate::workers::archive::remote::RemoteObject;
 
 /// A bit in a frame header's `optional_features`. It says that the frame holds only part of an
 /// append, because compaction has removed other records of that append.
@@ -27,6 +28,9 @@ const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of all readers' windows together. Once it is reached, further readers get small
 /// windows.
 const WINDOWS_BYTES_MAX: usize = 128 << 20;
+/// A file in the bucket is prefetched in aligned parts of this size, so that the blocks of many
+/// streams share a request.
+const PART_BYTES: u64 = 2 << 20;
 
 /// Total memory reserved by the read windows on this node.
 #[derive(Debug, Default)]
@@ -79,7 +83,7 @@ pub(crate) fn read<'a>(
     let Range { start, mut end } = offsets;
     let mut blocks = Vec::new();
     for &file in files {
-        let spans = cache.items((file.id, 0), 0, || spans_of(file)).ok_or(file)?;
+        let spans = cached_spans(file, cache).ok_or(file)?;
         let overlapping = spans.iter().filter(|span| span.offsets.end > start && span.offsets.start < end);
         blocks.extend(overlapping.map(|span| (span.offsets.start, span.block, file)));
     }
@@ -116,6 +120,27 @@ pub(crate) fn read<'a>(
     Ok(Window { frames, end, room })
 }
 
+/// Prefetches about `max_bytes` of the blocks that a reader of the log needs from `start` on, if
+/// `file` is in the bucket. Returns the size of those blocks; `None` if the file is damaged.
+pub(crate) fn prefetch(file: &PackedFile, cache: &Cache, start: LogOffset, max_bytes: u64) -> Option<u64> {
+    let mut bytes = 0;
+    let mut parts = BTreeSet::new();
+    for Span { block, .. } in cached_spans(file, cache)?.iter().filter(|span| span.offsets.end > start) {
+        if bytes >= max_bytes {
+            break;
+        }
+        bytes = bytes.saturating_add(block.len);
+
+        let Some(RemoteObject { objects, key }) = &file.object else { continue };
+        for part in block.at / PART_BYTES..block.range().end.min(file.bytes).div_ceil(PART_BYTES) {
+            if parts.insert(part) {
+                objects.prefetch(key, part * PART_BYTES..file.bytes.min((part + 1) * PART_BYTES));
+            }
+        }
+    }
+    Some(bytes)
+}
+
 /// Builds one frame for each run of consecutive records from the same log entry. `batches` must be
 /// in log order. An error identifies the damaged file.
 fn frames_of<'a>(batches: &[(ArchivedBatch, &'a PackedFile)], cache: &Cache) -> Result<Vec<Frame>, &'a PackedFile> {
@@ -141,6 +166,11 @@ fn frames_of<'a>(batches: &[(ArchivedBatch, &'a PackedFile)], cache: &Cache) -> 
     Ok(frames)
 }
 
+/// The blocks of a file, sorted by their first log offset.
+fn cached_spans(file: &PackedFile, cache: &Cache) -> Option<Arc<Vec<Span>>> {
+    cache.items((file.id, 0), 0, || spans_of(file))
+}
+
 fn spans_of(file: &PackedFile) -> Option<Vec<Span>> {
     let mut spans = BTreeMap::<Extent, Range<LogOffset>>::new();
     for row in file.rows()?.into_iter().filter(|row| row.records > 0) {
@@ -148,7 +178,10 @@ fn spans_of(file: &PackedFile) -> Option<Vec<Span>> {
         let span = spans.entry(row.block).or_insert(begins..row.log_end);
         *span = span.start.min(begins)..span.end.max(row.log_end);
     }
-    Some(spans.into_iter().map(|(block, offsets)| Span { block, offsets }).collect())
+
+    let mut spans = Vec::from_iter(spans.into_iter().map(|(block, offsets)| Span { block, offsets }));
+    spans.sort_by_key(|span| span.offsets.start);
+    Some(spans)
 }
 
 fn cost(batch: &ArchivedBatch) -> usize {

@@ -21,6 +21,7 @@ const CLUSTER: u128 = 1;
 struct Memory {
     objects: Mutex<BTreeMap<String, Vec<u8>>>,
     is_down: AtomicBool,
+    prefetched: Mutex<Vec<Range<u64>>>,
 }
 
 impl Objects for Memory {
@@ -31,6 +32,10 @@ impl Objects for Memory {
         let objects = self.objects.lock().expect("not poisoned");
         let object = objects.get(key).ok_or(ObjectFault::Damaged("missing".to_owned()))?;
         Ok(object[range.start as usize..range.end as usize].to_vec())
+    }
+
+    fn prefetch(&self, _: &str, range: Range<u64>) {
+        self.prefetched.lock().expect("not poisoned").push(range);
     }
 
     fn discard(&self, _: &str) {}
@@ -123,6 +128,22 @@ fn a_copy_is_dropped_only_after_the_commit_and_a_read_of_the_clusters_own_object
 
     tiered.restart(tiered.file.bytes);
     assert_eq!((tiered.round(), tiered.stored()), (0, [true, false]), "a file that fits comes back");
+}
+
+#[test]
+fn only_the_files_ahead_that_are_not_on_the_disk_are_prefetched() {
+    let prefetched = |tiered: &Tiered, offset, max_bytes| {
+        tiered.fixture.reader.prefetch(offset, max_bytes);
+        std::mem::take(&mut *tiered.bucket.prefetched.lock().expect("not poisoned"))
+    };
+    let mut tiered = Tiered::new(CLUSTER);
+    assert_eq!(prefetched(&tiered, LogOffset::ZERO, 1), []);
+
+    tiered.round();
+    let whole = 0..tiered.file.bytes;
+    assert_eq!(prefetched(&tiered, LogOffset::ZERO, 1), [whole]);
+    assert_eq!(prefetched(&tiered, LogOffset::ZERO, 0), []);
+    assert_eq!(prefetched(&tiered, tiered.file.next_offset(), 1), []);
 }
 
 #[test]
