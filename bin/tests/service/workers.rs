@@ -1,11 +1,13 @@
-//! Attempts of a worker that neither acknowledges its task nor reports a failure.
+//! The attempts of workers, and the dead letters of their queue.
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use graven::{Client, Task, Work, WorkOptions};
+use rand::seq::SliceRandom as _;
 use tokio::time::timeout;
 
-use crate::common::{Dev, PATIENCE, SMALL_SEGMENTS, connect};
+use crate::common::{Dev, PATIENCE, SMALL_SEGMENTS, connect, seeded};
 use crate::findings::panic_on_purpose;
 
 #[tokio::test]
@@ -38,6 +40,71 @@ async fn a_dropped_task_counts_as_no_attempt() {
         let task = next_task(&mut work).await;
         assert_eq!((task.offset, task.attempt), (0, 1));
     }
+}
+
+#[tokio::test]
+async fn dead_letters_share_their_syncs() {
+    let dev = Dev::start(1, &[]);
+    let client = connect(&dev.client).await;
+    let (jobs, _tasks) = held_jobs(&client, 0).await;
+    let syncs = async || client.node_stats("n1").await.expect("counters").syncs;
+
+    let before = syncs().await;
+    let cursor = client.stream("jobs").cursor("billing");
+    assert_eq!(cursor.skip(&Vec::from_iter(0..JOBS)).await.expect("skipped"), JOBS);
+    let spent = syncs().await - before;
+    assert!(spent < JOBS / 4, "{spent} syncs");
+    assert_eq!(dead_letters(&dev), jobs);
+}
+
+#[tokio::test]
+async fn concurrent_moves_store_each_dead_letter_once_beside_another_writer() {
+    let dev = Dev::start(1, &[]);
+    let client = connect(&dev.client).await;
+    // The letters need several batches.
+    let (jobs, _tasks) = held_jobs(&client, 20_000).await;
+    let letters = client.stream("jobs/failed");
+    letters.append(["other"]).await.expect("appended");
+
+    let mut offsets = Vec::from_iter(0..JOBS);
+    offsets.shuffle(&mut seeded());
+    let cursor = client.stream("jobs").cursor("billing");
+    let skips = join_all(offsets.chunks(25).map(|offsets| cursor.skip(offsets)));
+    let other_writer = async {
+        while cursor.get().await.expect("an offset") != Some(JOBS) {
+            letters.append(["other"]).await.expect("appended");
+        }
+    };
+    let (skipped, moved) = tokio::join!(skips, timeout(PATIENCE, other_writer));
+    assert!(skipped.iter().all(Result::is_ok) && moved.is_ok(), "{skipped:?}");
+
+    let mut stored = dead_letters(&dev);
+    stored.retain(|letter| letter != "other");
+    stored.sort();
+    assert!(stored == jobs, "{} letters", stored.len());
+}
+
+const JOBS: u64 = 200;
+
+/// Appends [`JOBS`] numbered records of about `bytes` each. Returns them, and the tasks that hold
+/// them.
+async fn held_jobs(client: &Client, bytes: usize) -> (Vec<String>, Vec<Task>) {
+    let jobs = Vec::from_iter((0..JOBS).map(|number| format!("{number:03}{}", "x".repeat(bytes))));
+    let stream = client.stream("jobs");
+    stream.append(&jobs[..]).await.expect("appended");
+
+    let mut options = WorkOptions::default();
+    options.batch = 50;
+    let mut work = stream.work_with("billing", &options).await.expect("a worker");
+    let mut tasks = Vec::new();
+    for _ in 0..JOBS / 50 {
+        tasks.push(next_task(&mut work).await);
+    }
+    (jobs, tasks)
+}
+
+fn dead_letters(dev: &Dev) -> Vec<String> {
+    dev.run(&["read", "--stream", "jobs/failed"]).expect(0).text().lines().map(str::to_owned).collect()
 }
 
 async fn worker_with_two_attempts(client: &Client) -> Work {

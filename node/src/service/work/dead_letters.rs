@@ -1,11 +1,16 @@
 //! Moves dead letters, the records that a work queue has given up on, to the stream
 //! `STREAM/failed`.
 //!
-//! The leader appends each dead letter to that stream, and then acknowledges the record in the work
-//! queue. The leader appends as an idempotent producer, with the letter's serial number as the
-//! epoch and 0 as the sequence number. An append that is repeated after a crash has the same two
-//! numbers, so it is refused as a duplicate. Each dead letter is thus stored exactly once. If
-//! another writer has fenced that producer, the leader continues under another producer id.
+//! The leader appends the dead letters to that stream in the order of their serial numbers, and
+//! then acknowledges the records in the work queue. It appends as an idempotent producer, with the
+//! number of an append's last letter as the epoch and 0 as the sequence number. So the producer's
+//! epoch tells which letters are stored, also after a crash. If another writer has fenced that
+//! producer, the leader continues under another producer id.
+//!
+//! Each letter is stored exactly once, even if several tasks move a cursor's letters at a time:
+//!
+//! - A single letter is refused if the epoch has reached its number.
+//! - A batch is refused unless the stream is as long as when the leader read the epoch.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,25 +20,23 @@ use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::task;
 use graven_net::tls::Role;
 use graven_protocol::group_header::Fence;
-use graven_protocol::reason::Reason;
 use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, StreamHead};
 use graven_protocol::work::{DEAD_LETTER_PRODUCER, WorkRecord, dead_letter_stream};
 use graven_replica::features::streams::table::{NewStream, Stream, StreamCommand};
-use graven_replica::features::work::queue::{Delivery, State};
+use graven_replica::features::work::queue::{Delivery, State, WorkQueue};
 use graven_replica::features::work::table::{CursorChange, CursorKey};
 use graven_replica::{Answer, Replica, StreamOffset};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::change;
-use super::reads::read;
+use super::reads::{Records, read};
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
 use crate::requests::ask::{ask, inspect, inspect_linearizable, report};
-use crate::requests::write_error::WriteError;
 use crate::service::access::rights::check_dead_letters;
 use crate::service::append::embedded::send_here;
 use crate::service::streams::feed::gone;
@@ -47,6 +50,11 @@ const HEAD_BYTES_MAX: usize = 1 << 10;
 /// Number of producer ids that the leader tries for a cursor's dead letters. It appends them as an
 /// idempotent producer, and tries the next id if another writer has fenced the current one.
 const PRODUCER_IDS: usize = 4;
+/// Maximum size of a batch of dead letters. A larger letter is appended alone.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// A move ends after this many failed appends in a row. An append fails harmlessly if another task
+/// has stored its letters first.
+const FAILURES_MAX: usize = 3;
 
 /// Starts the task that moves dead letters.
 pub(crate) fn start(context: &NodeContext) {
@@ -80,9 +88,10 @@ async fn keep_moving(
         }
 
         let failing = report(&log, |tables| tables.stream_cursors().failing().cloned().collect::<Vec<_>>()).await;
+        let mover = Mover { log: &log, storage: &storage, work: &work, archive: &archive };
         let mut warning = String::new();
         for key in failing.unwrap_or_default() {
-            if let Err(failure) = move_letters(&log, &storage, &work, &archive, &key).await {
+            if let Err(failure) = mover.move_letters(&key).await {
                 warning = format!("cannot move the dead letters of the cursor {:?} yet: {failure}", key.1);
             }
         }
@@ -96,65 +105,207 @@ async fn keep_moving(
 /// Moves one cursor's failed records to `STREAM/failed`. Returns the cursor's new offset, or `None`
 /// if there was nothing to move.
 pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<Option<StreamOffset>, Failure> {
-    move_letters(&context.log, &context.storage, &context.work, &context.archive, key).await
+    let mover = Mover { log: &context.log, storage: &context.storage, work: &context.work, archive: &context.archive };
+    mover.move_letters(key).await
 }
 
-async fn move_letters(
-    log: &ReplicatedLog,
-    storage: &Storage,
-    work: &WorkState,
-    archive: &ArchiveState,
-    key: &CursorKey,
-) -> Result<Option<StreamOffset>, Failure> {
-    let owned = key.clone();
-    let find = move |replica: &Replica| {
-        let dead = |(offset, delivery): (&StreamOffset, &Delivery)| match delivery.state {
-            State::Failed { number, records } => {
-                Some(FailedRecords { number, offset: *offset, records, delivery: delivery.clone() })
-            }
-            _ => None,
-        };
-        let letters: Vec<_> = replica.stream_cursors().get(&owned)?.unfinished.iter().filter_map(dead).collect();
-        Some((Arc::clone(replica.streams().get(owned.0)?), letters))
-    };
-    let Some((stream, mut letters)) = inspect(log, find).await? else { return Ok(None) };
-    letters.sort_unstable_by_key(|failed| failed.number);
-    if letters.is_empty() {
-        return Ok(None);
-    }
+/// The parts of the node that moving dead letters needs.
+struct Mover<'a> {
+    log: &'a ReplicatedLog,
+    storage: &'a Storage,
+    work: &'a WorkState,
+    archive: &'a ArchiveState,
+}
 
-    let node = Caller::new(log.local.config.name.as_str(), Role::Admin);
-    let target = open_target(log, &stream).await?;
-    check_target(log, &target, key).await?;
-    let mut last = None;
-    let mut stored = Ok(());
-    for failed in letters {
-        let store = async {
-            check_dead_letters(log, storage, archive, &stream).await?;
-            let letter = letter(log, storage, work, &stream, &key.1, &failed).await?;
-            append_once(log, &target, key, failed.number, &letter).await
-        };
-        stored = store.await;
-        if stored.is_err() {
-            break;
+impl Mover<'_> {
+    async fn move_letters(&self, key: &CursorKey) -> Result<Option<StreamOffset>, Failure> {
+        let Some((source, queue)) = inspect(self.log, source_and_queue(key)).await? else { return Ok(None) };
+        let Some(newest) = failed_records(&queue).last().map(|failed| failed.number) else { return Ok(None) };
+
+        let target = open_target(self.log, &source).await?;
+        let mut stored = 0;
+        let result = self.store_up_to(newest, key, target, &mut stored).await;
+        if stored == 0 {
+            return result.map(|()| None);
         }
-        last = Some(failed.number);
+
+        // Even if one dead letter could not be stored, acknowledge the dead letters that were
+        // stored before the failure.
+        let node = Caller::new(self.log.local.config.name.as_str(), Role::Admin);
+        let offset = change(self.log, &node, &source, &key.1, CursorChange::Moved(stored)).await?.offset;
+        result.map(|()| Some(offset))
     }
 
-    // Even if one dead letter could not be stored, acknowledge the dead letters that were stored
-    // before the failure.
-    let Some(last) = last else { return stored.map(|()| None) };
-    let offset = change(log, &node, &stream, &key.1, CursorChange::Moved(last)).await?.offset;
-    stored.map(|()| Some(offset))
+    /// Appends the cursor's dead letters to the stream `target`, at least up to the serial number
+    /// `newest`. Keeps `stored` at the number of the last letter that is known to be stored.
+    async fn store_up_to(&self, newest: u64, key: &CursorKey, target: u64, stored: &mut u64) -> Result<(), Failure> {
+        let mut failures = 0;
+        let mut may_batch = true;
+        while *stored < newest {
+            let progress = Progress::read(self.log, key, target).await?;
+            let (producer, epoch) = progress.producer(&key.1)?;
+            *stored = epoch.max(*stored);
+
+            // A single letter gets past other writers of the stream, and needs no later record to
+            // be readable.
+            let count = if may_batch && failures == 0 { usize::MAX } else { 1 };
+            let unstored = failed_records(&progress.queue).skip_while(|failed| failed.number <= *stored);
+            let unstored = Vec::from_iter(unstored.take(count));
+            if unstored.is_empty() {
+                break;
+            }
+
+            match self.store(&progress, producer, &key.1, &unstored).await {
+                Ok(last) => {
+                    *stored = last;
+                    failures = 0;
+                }
+                Err(failure) => {
+                    let is_race = matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced);
+                    failures += 1;
+                    may_batch &= is_race;
+                    if failures == FAILURES_MAX || (unstored.len() == 1 && !is_race) {
+                        return Err(failure);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends the dead letters for the start of `failed`, which must not be empty. Returns the
+    /// serial number of the last one.
+    async fn store(
+        &self,
+        Progress { source, target, .. }: &Progress,
+        producer: String,
+        cursor: &str,
+        failed: &[FailedRecords<'_>],
+    ) -> Result<u64, Failure> {
+        check_dead_letters(self.log, self.storage, self.archive, source).await?;
+        let letters = self.letters(source, cursor, failed).await?;
+        let last = failed[letters.len() - 1].number;
+
+        let producer = Some(Producer { id: producer, epoch: last, sequence: 0 });
+        let mut meta = StreamHead { name: target.info.name.clone(), producer, ..StreamHead::default() }.encode();
+        let mut group = GroupBuilder::new();
+        for letter in &letters {
+            meta.extend_from_slice(letter.meta.as_bytes());
+            group.push(&meta, &letter.payload).map_err(|why| Failure::refused(ErrorCode::TooLarge, why.to_string()))?;
+            meta.clear();
+        }
+
+        let spec = GroupHeaderSpec {
+            fence: Fence::Stream(target.info.id).encode(),
+            expected_offset: (letters.len() > 1).then_some(target.info.next_offset),
+            ..GroupHeaderSpec::default()
+        };
+        send_here(self.log, group.finish(spec)).await.await?;
+        Ok(last)
+    }
+
+    /// Builds the dead letters for the start of `failed`: the first, and as many as fit into a
+    /// batch.
+    async fn letters(
+        &self,
+        source: &Arc<Stream>,
+        cursor: &str,
+        failed: &[FailedRecords<'_>],
+    ) -> Result<Vec<Letter>, Failure> {
+        let mut letters = Vec::new();
+        let mut bytes = 0;
+        for run in failed.chunk_by(|one, next| one.offset < next.offset) {
+            let wanted = run.iter().map(|failed| (failed.offset, 0)).collect();
+            let room = BATCH_BYTES_MAX.saturating_sub(bytes);
+            let Records { found, left, .. } =
+                read(self.log, self.storage, self.work, Arc::clone(source), None, wanted, room).await?;
+
+            let mut found = found.into_iter().peekable();
+            for failed in run {
+                let letter = letter(cursor, failed, found.next_if(|record| record.offset == failed.offset.0));
+                bytes += letter.meta.len() + letter.payload.len();
+                if left.first() == Some(&failed.offset) || (bytes > BATCH_BYTES_MAX && !letters.is_empty()) {
+                    return Ok(letters);
+                }
+                letters.push(letter);
+            }
+        }
+        Ok(letters)
+    }
+}
+
+fn source_and_queue(key: &CursorKey) -> impl FnOnce(&Replica) -> Option<(Arc<Stream>, WorkQueue)> + use<> {
+    let key = key.clone();
+    move |replica| Some((Arc::clone(replica.streams().get(key.0)?), replica.stream_cursors().get(&key)?.clone()))
+}
+
+/// A work queue, its stream and the stream of its dead letters, all as of one log entry.
+struct Progress {
+    queue: WorkQueue,
+    source: Arc<Stream>,
+    target: Arc<Stream>,
+}
+
+impl Progress {
+    /// Fails if `target` is another caller's ordinary stream. A dead letter there would give
+    /// everybody who reaches the queue's stream access to the other records.
+    async fn read(log: &ReplicatedLog, key: &CursorKey, target: u64) -> Result<Progress, Failure> {
+        let find_queue = source_and_queue(key);
+        let find = move |replica: &Replica| {
+            let (source, queue) = find_queue(replica)?;
+            Some(Progress { queue, source, target: Arc::clone(replica.streams().get(target)?) })
+        };
+        let progress = inspect_linearizable(log, find).await?.ok_or_else(gone)?;
+        if progress.target.takes_dead_letters(&progress.source, &progress.queue) {
+            return Ok(progress);
+        }
+
+        let name = &progress.target.info.name;
+        let message = format!(
+            "{name:?} is another caller's stream, and has no dead letters; copy its records to a stream with another \
+             name, and run `graven stream drop {name}`"
+        );
+        Err(Failure::refused(ErrorCode::Conflict, message))
+    }
+
+    /// The producer id for the next letters of `cursor`, and the serial number of the last letter
+    /// that is stored but not acknowledged in the queue. That number is 0 if there is none.
+    fn producer(&self, cursor: &str) -> Result<(String, u64), Failure> {
+        let oldest = failed_records(&self.queue).next().map_or(u64::MAX, |failed| failed.number);
+        for spare in 0..PRODUCER_IDS {
+            let suffix = if spare == 0 { String::new() } else { format!(" {spare}") };
+            let id = format!("{DEAD_LETTER_PRODUCER}{cursor}{suffix}");
+            let Some((epoch, _)) = self.target.producer(&id).filter(|(epoch, _)| *epoch >= oldest) else {
+                return Ok((id, 0));
+            };
+
+            // An epoch that is no letter's number shows that another writer uses this producer id.
+            if self.queue.unfinished.failed(epoch..=epoch).next().is_some() {
+                return Ok((id, epoch));
+            }
+        }
+
+        let name = &self.target.info.name;
+        let message = format!("other writers of {name:?} use the producer ids that begin with \"cursor {cursor}\"");
+        Err(Failure::refused(ErrorCode::Fenced, message))
+    }
 }
 
 /// Consecutive failed records that become one dead letter.
-struct FailedRecords {
+struct FailedRecords<'a> {
     /// The dead letter's serial number.
     number: u64,
     offset: StreamOffset,
     records: u64,
-    delivery: Delivery,
+    delivery: &'a Delivery,
+}
+
+/// The dead letters of `queue`, in the order of their serial numbers.
+fn failed_records(queue: &WorkQueue) -> impl Iterator<Item = FailedRecords<'_>> {
+    queue.unfinished.failed(0..=u64::MAX).filter_map(|(offset, delivery)| match delivery.state {
+        State::Failed { number, records } => Some(FailedRecords { number, offset, records, delivery }),
+        _ => None,
+    })
 }
 
 struct Letter {
@@ -162,24 +313,11 @@ struct Letter {
     payload: Vec<u8>,
 }
 
-/// The stream that receives the dead letters.
-struct Target {
-    id: u64,
-    name: String,
-}
-
-/// Builds the dead letter for the records `failed`.
-async fn letter(
-    log: &ReplicatedLog,
-    storage: &Storage,
-    work: &WorkState,
-    stream: &Arc<Stream>,
-    cursor: &str,
-    failed: &FailedRecords,
-) -> Result<Letter, Failure> {
-    let &FailedRecords { offset, records, ref delivery, .. } = failed;
-    let mut found = read(log, storage, work, Arc::clone(stream), None, vec![(offset, 0)], 0).await?.found;
-    let record = found.pop().filter(|_| records == 1);
+/// Builds the dead letter for the records `failed`. `record` is the first of them, unless it is
+/// trimmed.
+fn letter(cursor: &str, failed: &FailedRecords<'_>, record: Option<WorkRecord>) -> Letter {
+    let &FailedRecords { offset, records, delivery, .. } = failed;
+    let record = record.filter(|_| records == 1);
 
     let mut meta = json!({"offset": offset, "cursor": cursor, "attempts": delivery.failures, "error": delivery.error});
     match &record {
@@ -192,7 +330,7 @@ async fn letter(
 
     let (own, payload) = record.map(|record| (record.meta, record.payload)).unwrap_or_default();
     let large_room = MAX_RECORD_BYTES - payload.len();
-    Ok(Letter { meta: with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload })
+    Letter { meta: with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload }
 }
 
 /// Adds the failed record's key and headers to a dead letter's JSON. `own` is the failed record's
@@ -223,112 +361,21 @@ fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
     }
 }
 
-/// Creates the stream for the dead letters of `source`, unless that stream exists.
-async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<Target, Failure> {
+/// Creates the stream for the dead letters of `source`, unless that stream exists. Returns its id.
+async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<u64, Failure> {
     let name = dead_letter_stream(&source.info.name);
     // A source stream with its own retention is exempt from the log's retention. Exempt its dead
     // letters too, by keeping them forever.
     let keep = if source.retention() == StreamRetention::default() { Keep::AsLog } else { Keep::Forever };
-    let new =
-        NewStream { name: name.clone(), retention: StreamRetention { keep, keep_bytes: None }, ..NewStream::default() };
+    let new = NewStream { name, retention: StreamRetention { keep, keep_bytes: None }, ..NewStream::default() };
 
     // Charge the new stream to the quota of the client that created `source`. Some quota must cover
     // it, because it remains after `source` is dropped.
     let by = source.creator();
     match ask(log, move |replica, now, request| replica.submit(now, request, by, StreamCommand::Create(new))).await? {
-        Answer::StreamOpened { id, .. } => Ok(Target { id, name }),
+        Answer::StreamOpened { id, .. } => Ok(id),
         other => Err(Failure::unexpected(&other)),
     }
-}
-
-/// Fails if `target` is another caller's ordinary stream. A dead letter there would give everybody
-/// who reaches the queue's stream access to the other records.
-async fn check_target(log: &ReplicatedLog, target: &Target, key: &CursorKey) -> Result<(), Failure> {
-    let id = target.id;
-    let key = key.clone();
-    let takes_letters = move |replica: &Replica| {
-        let streams = replica.streams();
-        Some(streams.get(id)?.takes_dead_letters(streams.get(key.0)?, replica.stream_cursors().get(&key)?))
-    };
-    let verdict = match inspect(log, takes_letters.clone()).await? {
-        None => inspect_linearizable(log, takes_letters).await?,
-        known => known,
-    };
-    if verdict.ok_or_else(gone)? {
-        return Ok(());
-    }
-
-    let name = &target.name;
-    let message = format!(
-        "{name:?} is another caller's stream, and has no dead letters; copy its records to a stream with another \
-         name, and run `graven stream drop {name}`"
-    );
-    Err(Failure::refused(ErrorCode::Conflict, message))
-}
-
-/// Appends `letter`, the dead letter with the serial number `number` from the cursor `key`.
-/// Succeeds without a duplicate if an earlier attempt already stored it.
-async fn append_once(
-    log: &ReplicatedLog,
-    target: &Target,
-    key: &CursorKey,
-    number: u64,
-    letter: &Letter,
-) -> Result<(), Failure> {
-    let (_, cursor) = key;
-    for spare in 0..PRODUCER_IDS {
-        let id = if spare == 0 {
-            format!("{DEAD_LETTER_PRODUCER}{cursor}")
-        } else {
-            format!("{DEAD_LETTER_PRODUCER}{cursor} {spare}")
-        };
-        let producer = Producer { id, epoch: number, sequence: 0 };
-        let Err(error) = append(log, target, producer, letter).await else { return Ok(()) };
-        let epoch = match error.reason {
-            Reason::Fenced { current } => current,
-            // This letter is already stored: no other letter uses this epoch, and the epoch's
-            // append with sequence number 0 has succeeded.
-            Reason::Duplicate { last_sequence: 0 } => return Ok(()),
-            Reason::Duplicate { .. }
-            | Reason::Gap { .. }
-            | Reason::StoredBatch
-            | Reason::TableFull
-            | Reason::KeysFull
-            | Reason::Closed
-            | Reason::Other => return Err(error.failure),
-        };
-
-        // The producer was fenced by the higher `epoch`. Each letter uses its serial number as the
-        // epoch, and letters are stored in order. So this letter is stored if `epoch` is a later
-        // letter's number, or if a concurrent task has moved this letter. Otherwise another writer
-        // uses this producer id.
-        let key = key.clone();
-        let is_stored = move |replica: &Replica| {
-            let unfinished =
-                || replica.stream_cursors().get(&key).into_iter().flat_map(|queue| queue.unfinished.values());
-            let has = |wanted| {
-                unfinished().any(|delivery| matches!(delivery.state, State::Failed { number, .. } if number == wanted))
-            };
-            epoch.is_some_and(has) || !has(number)
-        };
-        if inspect(log, is_stored).await? {
-            return Ok(());
-        }
-    }
-
-    let message =
-        format!("other writers of {:?} use the producer ids that begin with \"cursor {cursor}\"", target.name);
-    Err(Failure::refused(ErrorCode::Fenced, message))
-}
-
-async fn append(log: &ReplicatedLog, target: &Target, producer: Producer, letter: &Letter) -> Result<(), WriteError> {
-    let head = StreamHead { name: target.name.clone(), producer: Some(producer), ..StreamHead::default() };
-    let mut group = GroupBuilder::new();
-    let pushed = group.push(&[&head.encode(), letter.meta.as_bytes()].concat(), &letter.payload);
-    pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
-    let group =
-        group.finish(GroupHeaderSpec { fence: Fence::Stream(target.id).encode(), ..GroupHeaderSpec::default() });
-    send_here(log, group).await.await.map(drop)
 }
 
 #[cfg(test)]
