@@ -28,6 +28,9 @@ const REQUEST_BYTES_MIN: u64 = 256 << 10;
 const REQUEST_BYTES_MAX: u64 = 8 << 20;
 /// The read-ahead for one stream: this many bytes after the read position are kept requested.
 const AHEAD_BYTES: u64 = 4 << 20;
+/// Nothing is prefetched while this much has been requested but not read. Many readers would
+/// otherwise evict each other's ranges before reading them.
+const UNREAD_BYTES_MAX: u64 = MEMORY_BYTES_MAX / 4;
 /// Maximum number of cached byte ranges. This bounds the cost of searching them linearly, and the
 /// number of requests in flight.
 const RANGES_MAX: usize = 1024;
@@ -86,6 +89,7 @@ struct Requested {
     key: String,
     range: Range<u64>,
     used: Instant,
+    is_read: bool,
     answer: Arc<ResponseSlot>,
     request: Request,
 }
@@ -153,6 +157,7 @@ impl ObjectReader {
             None => self.request(&mut state, key, wanted.clone(), limit).ok_or_else(too_many)?,
         };
         found.used = Instant::now();
+        found.is_read = true;
         let Range { start, end } = found.range.clone();
         let answer = Arc::clone(&found.answer);
         state.ranges.push(found);
@@ -193,7 +198,14 @@ impl ObjectReader {
             }
             hangs.send_modify(|hangs| *hangs &= has_failed);
         }));
-        Some(Requested { key: key.to_owned(), range, used: Instant::now(), answer, request: Request(task) })
+        Some(Requested {
+            key: key.to_owned(),
+            range,
+            used: Instant::now(),
+            is_read: false,
+            answer,
+            request: Request(task),
+        })
     }
 
     /// How long a reader waits for one range.
@@ -292,6 +304,24 @@ impl Objects for ObjectReader {
         }
     }
 
+    fn prefetch(&self, key: &str, range: Range<u64>) {
+        let mut state = lock(&self.state);
+        let mut at = range.start;
+        while at < range.end {
+            if let Some(known) = state.position(key, at) {
+                at = state.ranges[known].range.end;
+                continue;
+            }
+            if state.unread_bytes() >= UNREAD_BYTES_MAX || *self.hangs.borrow() {
+                return;
+            }
+
+            let Some(new) = self.request(&mut state, key, at..range.end, range.end) else { return };
+            at = new.range.end;
+            state.ranges.push(new);
+        }
+    }
+
     fn discard(&self, key: &str) {
         lock(&self.state).ranges.retain(|cached| cached.key != key || cached.is_awaited());
     }
@@ -300,6 +330,10 @@ impl Objects for ObjectReader {
 impl State {
     fn position(&self, key: &str, at: u64) -> Option<usize> {
         self.ranges.iter().position(|cached| cached.range.contains(&at) && cached.key == key)
+    }
+
+    fn unread_bytes(&self) -> u64 {
+        self.ranges.iter().filter(|cached| !cached.is_read).map(|cached| length(&cached.range)).sum()
     }
 
     /// Whether many downloads are in flight. Non-blocking readers then start no new download,
