@@ -56,6 +56,25 @@ impl WorkPositions {
 }
 
 impl Position {
+    /// Caches the next frames up to the record at `wanted`, if that needs no disk read. Workers
+    /// that keep up with their stream then need no blocking read.
+    pub(crate) fn read_near_end(
+        &mut self,
+        reader: &RecordReader,
+        stream: &Stream,
+        log_first: LogOffset,
+        wanted: StreamOffset,
+    ) {
+        for _ in 0..FRAMES_MAX {
+            let near_end = self.cursor.as_ref().filter(|cursor| cursor.is_near_end(reader));
+            let Some(next) = near_end.map(StreamCursor::next_offset) else { return };
+            if (stream.first_offset()..=wanted).contains(&next) {
+                // A failure drops the cursor. The blocking read then reports it.
+                let _ = self.frame(reader, stream, log_first, next);
+            }
+        }
+    }
+
     /// Returns a new `Position` with a copy of the cached `frames` and no cursor. Returns `None`
     /// unless those frames contain all `wanted` records.
     pub(crate) fn copy_with(&self, stream: &Stream, wanted: &[(StreamOffset, u32)]) -> Option<Position> {

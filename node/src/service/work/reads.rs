@@ -46,8 +46,11 @@ pub(super) async fn read(
     let position = queue.map(|name| work.positions.of((stream.info.id, name.to_owned()))).unwrap_or_default();
 
     // Most requests for work find their records in the log entry that the previous request has
-    // cached, and need no blocking read.
-    let in_memory = position.try_lock().ok().and_then(|position| position.copy_with(&stream, &wanted));
+    // cached, or near the end of the log, and need no blocking read.
+    let in_memory = position.try_lock().ok().zip(wanted.first()).and_then(|(mut position, (first, _))| {
+        position.read_near_end(&reader, &stream, log_first, *first);
+        position.copy_with(&stream, &wanted)
+    });
     let is_in_memory = in_memory.is_some();
     let position = in_memory.map_or(position, |copy| Arc::new(Mutex::new(copy)));
 
