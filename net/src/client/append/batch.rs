@@ -73,6 +73,16 @@ impl Batch {
         self.builder.len_bytes()
     }
 
+    /// One batch with the records of `batches`, none of which may have overflowed. Public only for
+    /// the `graven` command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn joined(batches: &[Batch]) -> Batch {
+        let mut joined = Batch::new();
+        joined.copy_from(batches.iter().flat_map(Batch::records));
+        joined
+    }
+
     /// Fails if the batch is empty, has overflowed, or has a record larger than `max_record_bytes`.
     pub(crate) fn check(self, max_record_bytes: usize) -> Result<Batch, Failure> {
         if let Some((position, cause)) = self.overflow.as_deref().copied() {

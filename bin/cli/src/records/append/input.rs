@@ -227,12 +227,7 @@ impl Queue {
             let until = {
                 let mut state = self.lock();
                 match self.ready_at(&state) {
-                    Some(at) if at <= Instant::now() => {
-                        let Some(queued) = state.batches.pop_front() else { return Ok(None) };
-                        state.bytes -= queued.bytes;
-                        self.room.notify_one();
-                        return Ok(Some(queued.batch));
-                    }
+                    Some(at) if at <= Instant::now() => return Ok(self.pop(&mut state)),
                     None if state.stopped => return Ok(None),
                     None if state.end.is_some() => return state.end.take().unwrap_or(Ok(())).map(|()| None),
                     at => at,
@@ -246,6 +241,30 @@ impl Queue {
                 None => self.arrived.notified().await,
             }
         }
+    }
+
+    /// Like [`Queue::take`], but adds the further batches that are ready and fit into one request.
+    pub(crate) async fn take_several(&self) -> CliResult<Option<Vec<Batch>>> {
+        let Some(first) = self.take().await? else { return Ok(None) };
+        let mut bytes = first.len_bytes();
+        let mut batches = vec![first];
+
+        let mut state = self.lock();
+        while let Some(next) = state.batches.front() {
+            bytes += next.bytes;
+            if bytes > CALL_BYTES || self.ready_at(&state) > Some(Instant::now()) {
+                break;
+            }
+            batches.extend(self.pop(&mut state));
+        }
+        Ok(Some(batches))
+    }
+
+    fn pop(&self, state: &mut State) -> Option<Batch> {
+        let queued = state.batches.pop_front()?;
+        state.bytes -= queued.bytes;
+        self.room.notify_one();
+        Some(queued.batch)
     }
 
     /// When the oldest queued batch may be sent. `None` if the queue is empty.

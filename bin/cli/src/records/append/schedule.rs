@@ -1,6 +1,9 @@
-//! `graven append --at` and `--in`: schedules the batches of the input, one after the other.
+//! `graven append --at` and `--in`: schedules the batches of the input.
+//!
+//! Only one request is in flight, because concurrent transactions would keep neither the order of
+//! the input nor a prefix of it. The batches that are waiting share that request, and so its sync.
 
-use graven_net::client::{Client, Due};
+use graven_net::client::{AppendError, Batch, Client, Due};
 use graven_node::render::range::parse_due_time;
 use graven_protocol::scheduled::Placement;
 use serde_json::json;
@@ -59,12 +62,38 @@ impl Schedule {
     }
 
     async fn send(&self, client: &Client, queue: &Queue, signals: &mut Signals, count: &mut u64) -> CliResult {
-        while let Some(batch) = signals.interrupt(queue.take()).await? {
-            *count += tokio::select! {
-                scheduled = client.schedule(&self.name, (self.placement, self.due), batch, self.lock) => scheduled?,
+        while let Some(batches) = signals.interrupt(queue.take_several()).await? {
+            tokio::select! {
+                scheduled = self.send_together(client, batches, count) => scheduled?,
                 () = signals.recv() => return Err(Failure::interrupted().with_outcome(Outcome::Unknown)),
-            };
+            }
         }
         Ok(())
     }
+
+    /// Schedules `batches` in one request. If the cluster refuses that, schedules them singly, so
+    /// that the batches before the faulty one are stored.
+    async fn send_together(&self, client: &Client, batches: Vec<Batch>, count: &mut u64) -> CliResult {
+        let schedule = |batch| client.schedule(&self.name, (self.placement, self.due), batch, self.lock);
+        if batches.len() > 1 {
+            match schedule(Batch::joined(&batches)).await.map_err(AppendError::into_failure) {
+                Ok(scheduled) => {
+                    *count += scheduled;
+                    return Ok(());
+                }
+                Err(failure) if may_be_of_one_batch(&failure) => {}
+                Err(failure) => return Err(failure.into()),
+            }
+        }
+
+        for batch in batches {
+            *count += schedule(batch).await?;
+        }
+        Ok(())
+    }
+}
+
+fn may_be_of_one_batch(failure: &graven_protocol::Failure) -> bool {
+    use graven_protocol::{ErrorCode, Outcome};
+    failure.outcome == Outcome::Refused && !matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout)
 }
