@@ -10,19 +10,21 @@
 //! so that a command still does its work, and its exit status still tells its result.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::fs::File;
 use std::io::{self, Write};
+use std::iter::repeat_n;
 use std::ops::RangeBounds;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use comfy_table::{CellAlignment, Table, presets};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use tokio::sync::Notify;
+use unicode_width::UnicodeWidthStr as _;
 
 use super::Global;
 use super::error::{CliResult, Failure, Outcome, stdout_failed};
@@ -220,6 +222,25 @@ pub(crate) fn print_result(global: &Global, value: &impl Serialize, text: impl F
     if global.json { print_json(value) } else { print(&text()) }
 }
 
+/// Like [`print_result`], for a JSON object whose only field `name` is a list of `rows`.
+pub(crate) fn print_list(
+    global: &Global,
+    name: &str,
+    rows: impl Iterator<Item: Serialize> + Clone,
+    text: impl FnOnce() -> String,
+) -> CliResult {
+    print_result(global, &BTreeMap::from([(name, JsonRows(rows))]), text)
+}
+
+/// A JSON array whose elements are made one at a time, and only if the array is printed.
+pub(crate) struct JsonRows<I>(pub(crate) I);
+
+impl<I: Iterator<Item: Serialize> + Clone> Serialize for JsonRows<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.clone())
+    }
+}
+
 /// Reports a change that a command made: `value` on stdout with `--json`, otherwise `text` as a
 /// note on stderr.
 pub(crate) fn print_done(global: &Global, value: &impl Serialize, text: impl Display) -> CliResult {
@@ -252,27 +273,55 @@ pub(crate) fn note_slow_build(global: &Global) {
 }
 
 /// A table with a line for each row. The columns in `numbers` are right-aligned.
-pub(crate) fn table<Row: Into<comfy_table::Row>>(
+pub(crate) fn table<Row: IntoIterator<Item: AsRef<str>>>(
     head: &[&str],
     numbers: impl RangeBounds<usize>,
     rows: impl IntoIterator<Item = Row>,
 ) -> String {
-    let mut table = Table::new();
-    let rows = rows.into_iter().map(|row| {
-        // Escapes newlines and tabs too, because they would break the columns.
-        let escape =
-            |text: String| escaped(&text, is_control, |out, c| write!(out, "{}", c.escape_debug())).into_owned();
-        row.into().cell_iter().map(|cell| escape(cell.content())).collect::<Vec<_>>()
-    });
-
-    table.load_preset(presets::NOTHING).set_header(head).add_rows(rows);
-    for (at, column) in table.column_iter_mut().enumerate() {
-        column.set_padding((0, 2));
-        if numbers.contains(&at) {
-            column.set_cell_alignment(CellAlignment::Right);
-        }
+    let mut cells = Cells::default();
+    cells.push_row(head);
+    for row in rows {
+        cells.push_row(row);
     }
-    table.lines().map(|line| format!("{}\n", line.trim_end())).collect()
+
+    let mut table = String::new();
+    for row in cells.text.split_terminator('\n') {
+        let start = table.len();
+        for (at, (cell, width)) in row.split_terminator('\t').zip(&cells.widths).enumerate() {
+            let padding = width - cell.width();
+            let before = if numbers.contains(&at) { padding } else { 0 };
+            table.extend(repeat_n(' ', before));
+            table.push_str(cell);
+            table.extend(repeat_n(' ', padding - before + COLUMN_GAP));
+        }
+        table.truncate(start + table[start..].trim_end().len());
+        table.push('\n');
+    }
+    table
+}
+
+const COLUMN_GAP: usize = 2;
+
+/// The cells of a table. They share one buffer, because a list may have 100,000 rows.
+#[derive(Default)]
+struct Cells {
+    /// A tab ends each cell, and a newline each row. Within cells, both are escaped.
+    text: String,
+    /// The width of each column on a terminal.
+    widths: Vec<usize>,
+}
+
+impl Cells {
+    fn push_row(&mut self, row: impl IntoIterator<Item: AsRef<str>>) {
+        for (at, cell) in row.into_iter().enumerate() {
+            let cell = escaped(cell.as_ref(), is_control, |out, c| write!(out, "{}", c.escape_debug()));
+            self.widths.resize(self.widths.len().max(at + 1), 1);
+            self.widths[at] = self.widths[at].max(cell.width());
+            self.text.push_str(&cell);
+            self.text.push('\t');
+        }
+        self.text.push('\n');
+    }
 }
 
 /// Formats a size with at most three digits: `1.5G`.
@@ -325,5 +374,10 @@ mod tests {
     fn a_table_has_no_blanks_at_the_end_of_its_lines() {
         let text = table(&["NAME", "SIZE", "PLACE"], 1..2, [["a", "10", ""], ["long", "9", "x"]]);
         assert_eq!(text, "NAME  SIZE  PLACE\na       10\nlong     9  x\n");
+    }
+
+    #[test]
+    fn columns_are_as_wide_as_on_a_terminal() {
+        assert_eq!(table(&["a", "b"], 1.., [["日本", "1"], ["ä", "22"]]), "a      b\n日本   1\nä     22\n");
     }
 }

@@ -168,8 +168,8 @@ impl Key {
             }),
             Action::List { prefix } => context::with_client(global, async |client| {
                 let list = client.list(prefix).await?;
-                let keys: Vec<JsonKey<'_>> = list.keys.iter().map(JsonKey::of).collect();
-                out::print_result(global, &json!({"keys": keys, "revision": list.revision}), || {
+                let keys = out::JsonRows(list.keys.iter().map(JsonKey::of));
+                out::print_result(global, &JsonList { keys, revision: list.revision }, || {
                     let rows = list
                         .keys
                         .iter()
@@ -182,6 +182,12 @@ impl Key {
             }
         }
     }
+}
+
+#[derive(serde::Serialize)]
+struct JsonList<Keys> {
+    keys: Keys,
+    revision: u64,
 }
 
 /// Prints each change of the keys with `prefix`, after the revision `from` or from now on.

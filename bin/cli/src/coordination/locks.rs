@@ -201,8 +201,7 @@ fn list(global: &Global, kind: LockKind) -> CliResult {
         LockKind::Lock => ("locks", "process"),
         LockKind::Election => ("elections", "value"),
     };
-    let values: Vec<JsonLock<'_>> = holders.iter().map(JsonLock::of).collect();
-    out::print_result(global, &json!({all: values}), || {
+    out::print_list(global, all, holders.iter().map(|holder| json!(JsonLock::of(holder))), || {
         let row = |holder: &LockHolder| {
             let since = UnixTime(i64::try_from(holder.since_ms / 1000).unwrap_or(0)).to_string();
             let numbers = [holder.fence.to_string(), since, holder.waiting.to_string()];

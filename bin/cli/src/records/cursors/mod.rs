@@ -284,8 +284,8 @@ async fn list(client: &Client, stream: Option<&NamedStream>, all: bool, global: 
     };
 
     let values = of_log.iter().map(|(name, offset)| to_json(name, *offset));
-    let values: Vec<Value> = values.chain(of_streams.iter().map(graven_node::render::json_listed_cursor)).collect();
-    out::print_result(global, &json!({"cursors": values}), || {
+    let values = values.chain(of_streams.iter().map(graven_node::render::json_listed_cursor));
+    out::print_list(global, "cursors", values, || {
         let rows = of_log.iter().map(|(name, offset)| [out::column(name), offset.to_string()]);
         let log = out::table(&["name", "offset"], 2.., rows);
         match (all, stream) {

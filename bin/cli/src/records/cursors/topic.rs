@@ -3,7 +3,6 @@
 use graven_net::client::{Client, TopicCursorInfo};
 use graven_node::render::topic_work::{dead_letter_streams, json_info, json_listed, json_offsets};
 use graven_protocol::archive::DescribeCompacted;
-use serde_json::{Value, json};
 
 use crate::error::{CliResult, Failure};
 use crate::out::note;
@@ -30,9 +29,7 @@ pub(crate) async fn run(client: &Client, topic: &str, action: &Action, global: &
     match action {
         Action::List { .. } => {
             let all = client.topic_cursors(topic).await?;
-            out::print_result(global, &json!({"cursors": all.iter().map(json_listed).collect::<Value>()}), || {
-                table(&all)
-            })
+            out::print_list(global, "cursors", all.iter().map(json_listed), || table(&all))
         }
         Action::Info { name } => {
             let info = cursor(name).info().await?.ok_or_else(|| unknown(name))?;

@@ -355,7 +355,7 @@ async fn print_streams(client: &Client, prefix: &str, global: &Global) -> CliRes
 
     let listed: Vec<_> =
         streams.iter().map(|info| JsonListed { stream: JsonStream::of(info), place: place(&info.name) }).collect();
-    out::print_result(global, &json!({"streams": listed}), || {
+    out::print_list(global, "streams", listed.iter().map(|entry| json!(entry)), || {
         if listed.iter().all(|entry| entry.place.is_none()) {
             return out::table(&HEADINGS, 1..3, listed.iter().map(|entry| row(&entry.stream)));
         }

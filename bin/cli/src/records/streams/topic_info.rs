@@ -8,7 +8,6 @@ use graven_protocol::scheduled::{DescribeScheduled, Scheduled};
 use graven_protocol::topic_info::{
     DescribeGroups, DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo,
 };
-use serde_json::json;
 
 use crate::error::CliResult;
 use crate::{Global, out};
@@ -99,8 +98,8 @@ pub(crate) async fn print_topics(client: &Client, prefix: &str, global: &Global)
             "kept_records and kept_bytes include what trims of the log have taken; `stream info` does not",
         );
     }
-    let listed = Vec::from_iter(topics.iter().map(|topic| json_topic_in_log(topic, log_first)));
-    out::print_result(global, &json!({"topics": listed}), || {
+    let listed = topics.iter().map(|topic| json_topic_in_log(topic, log_first));
+    out::print_list(global, "topics", listed, || {
         out::table(&["name", "partitions", "appended", "kept_records", "kept_bytes"], 1.., topics.iter().map(row))
     })
 }
