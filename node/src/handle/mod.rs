@@ -320,7 +320,7 @@ impl NodeHandle {
 
     /// Returns one page of the cursors with the largest lag, from this node's local state.
     pub fn lagging_cursors(&self) -> BoxFuture<'_, Result<Vec<CursorInfo>, Failure>> {
-        Box::pin(work::info::lagging(&self.context, Reach::default()))
+        Box::pin(work::info::lagging(&self.context, Reach::default(), work::info::PAGE))
     }
 
     /// The snapshots that have too few copies; none unless this node leads.

@@ -96,6 +96,18 @@ impl Operation for DescribeTopicCursor {
     type Reply = Option<TopicCursorInfo>;
 }
 
+/// Like [`DescribeTopicCursor::After`], for a page of cursors. The reply also says whether more may
+/// follow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListTopicCursors(pub CursorName);
+
+impl Operation for ListTopicCursors {
+    const NAME: &'static str = "cursors.list_in_topic";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = (Vec<TopicCursorInfo>, bool);
+}
+
 /// The state of a cursor in all partitions of a topic. The fields aggregate the per-partition
 /// values of [`CursorInfo`](super::work::CursorInfo).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

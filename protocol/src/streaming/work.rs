@@ -156,6 +156,17 @@ impl Operation for DescribeCursors {
     type Reply = (Vec<CursorInfo>, bool);
 }
 
+/// Like [`DescribeCursors::Lagging`], for at most this many cursors.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MostLagging(pub u16);
+
+impl Operation for MostLagging {
+    const NAME: &'static str = "cursors.most_lagging";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Vec<CursorInfo>;
+}
+
 /// The state of a stream's cursor. Durations are in milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]

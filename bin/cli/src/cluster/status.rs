@@ -4,13 +4,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use graven_net::client::Client;
+use graven_net::client::{Client, RequestError};
 use graven_node::certificate::RENEW;
 use graven_node::internals::{
     CERTIFICATE_WARNING, COMMIT_PROBLEM, FIRST_CERTIFICATE_EXPIRES, MACHINE_PROBLEM, MACHINE_STATE, STATUS_FIELDS,
     StatusField, TRANSACTION_FIELDS,
 };
-use graven_protocol::work::{CursorInfo, DescribeCursors};
+use graven_protocol::work::{CursorInfo, DescribeCursors, MostLagging};
 use graven_protocol::zones::ZONE;
 use graven_protocol::{ClusterStatus, FollowerLag, NodeState, NodeStatus, NodeValue};
 use serde::Serialize;
@@ -47,11 +47,10 @@ impl Status {
             }
             let mut client = None;
             let status = cluster_status(global, &mut client).await?;
-            let mut cursors = match client.filter(|_| status.leader.is_some()) {
-                Some(client) => lagging_cursors(&client).await,
+            let cursors = match client.filter(|_| status.leader.is_some()) {
+                Some(client) => lagging_cursors(&client, CURSORS_SHOWN).await,
                 None => Vec::new(),
             };
-            cursors.truncate(CURSORS_SHOWN);
             out::despite_closed(show(&mut Out::stdout()?, &status, &cursors, global))?;
             Ok(match status.leader {
                 Some(_) => ExitCode::SUCCESS,
@@ -146,16 +145,23 @@ async fn reported_status(global: &Global, client: &mut Option<Client>) -> CliRes
     }
 }
 
-/// The stream cursors with the largest lag. Empty if none lags, or if the leader does not answer.
-pub(crate) async fn lagging_cursors(client: &Client) -> Vec<CursorInfo> {
-    let asked = tokio::time::timeout(CURSORS_TIMEOUT, client.run(&DescribeCursors::Lagging)).await;
-    asked.ok().and_then(Result::ok).unwrap_or_default().0.into_iter().filter(|cursor| cursor.lag > 0).collect()
+/// Up to `count` stream cursors with the largest lag. Empty if none lags, or if the leader does not
+/// answer.
+pub(crate) async fn lagging_cursors(client: &Client, count: u16) -> Vec<CursorInfo> {
+    let ask = async {
+        match client.run(&MostLagging(count)).await.map_err(RequestError::into_failure) {
+            Err(failure) if failure.is_node_too_old() => Some(client.run(&DescribeCursors::Lagging).await.ok()?.0),
+            answer => answer.ok(),
+        }
+    };
+    let cursors = tokio::time::timeout(CURSORS_TIMEOUT, ask).await.ok().flatten().unwrap_or_default();
+    cursors.into_iter().filter(|cursor| cursor.lag > 0).take(count.into()).collect()
 }
 
 /// Timeout for listing the lagging cursors. Enough for a linearizable read at a round-trip time of
 /// 600 ms.
 const CURSORS_TIMEOUT: Duration = Duration::from_secs(2);
-const CURSORS_SHOWN: usize = 5;
+const CURSORS_SHOWN: u16 = 5;
 
 #[derive(serde::Serialize)]
 struct JsonStatus<'a> {

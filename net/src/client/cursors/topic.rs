@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use futures_core::future::BoxFuture;
 use graven_protocol::topic_work::{
-    CreateTopicCursor, DescribeTopicCursor, ManageTopicCursor, TopicCursorInfo, TopicManagement,
+    CreateTopicCursor, DescribeTopicCursor, ListTopicCursors, ManageTopicCursor, TopicCursorInfo, TopicManagement,
 };
 use graven_protocol::work::CursorName;
 
+use crate::client::requests::call::if_supported;
 use crate::client::streams::stream_start;
 use crate::client::work::Source;
 use crate::client::{Client, Inner, RequestError, Start, StreamCursor, Work, WorkOptions};
@@ -116,9 +117,20 @@ impl Client {
         let mut all: Vec<TopicCursorInfo> = Vec::new();
         loop {
             let name = all.last().map(|last| last.name.clone()).unwrap_or_default();
-            let request = DescribeTopicCursor::After(CursorName { stream: topic.to_owned(), name });
-            let Some(next) = self.inner.run(&request).await? else { return Ok(all) };
-            all.push(next);
+            let last = CursorName { stream: topic.to_owned(), name };
+            let (page, more) = match if_supported(self.inner.run(&ListTopicCursors(last.clone())).await)? {
+                Some(page) => page,
+                None => {
+                    let next = self.inner.run(&DescribeTopicCursor::After(last)).await?;
+                    let more = next.is_some();
+                    (Vec::from_iter(next), more)
+                }
+            };
+
+            all.extend(page);
+            if !more {
+                return Ok(all);
+            }
         }
     }
 }

@@ -13,7 +13,9 @@ use graven_node::render::topic_work::{add_partition, json_info, json_listed, jso
 use graven_node::render::{RecordId, json_listed_cursor, json_task};
 use graven_protocol::positions::{CheckPosition, ReadSource};
 use graven_protocol::streams::StreamStart;
-use graven_protocol::topic_work::{DescribeTopicCursor, ManageTopicCursor, TakenFromTopic, TopicManagement};
+use graven_protocol::topic_work::{
+    DescribeTopicCursor, ListTopicCursors, ManageTopicCursor, TakenFromTopic, TopicManagement,
+};
 use graven_protocol::work::{
     CursorName, DescribeCursors, FinishWork, Finished, ManageCursor, Management, MoveCursor, MoveCursorOf, Report,
     Terms,
@@ -91,11 +93,14 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
 async fn list_of_topic(by: &Admitted, topic: String) -> Result<Response<Body>, HttpError> {
     let mut lines = String::new();
     let mut after = CursorName { stream: topic, name: String::new() };
-    while let Some(info) = by.run(&DescribeTopicCursor::After(after.clone())).await? {
-        lines += &format!("{}\n", json_listed(&info));
-        after.name = info.name;
+    loop {
+        let (mut page, more) = by.run(&ListTopicCursors(after.clone())).await?;
+        lines.extend(page.iter().map(|info| format!("{}\n", json_listed(info))));
+        match page.pop().filter(|_| more) {
+            Some(last) => after.name = last.name,
+            None => return Ok(typed(LINES, full(lines))),
+        }
     }
-    Ok(typed(LINES, full(lines)))
 }
 
 /// `/v1/cursors/NAME`: shows, creates, moves or deletes a cursor.

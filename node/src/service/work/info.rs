@@ -7,23 +7,28 @@ use std::sync::Arc;
 use graven_net::server::{Caller, Failure};
 use graven_net::tls::Access;
 use graven_net::wall_clock::now_ms;
-use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, Unfinished};
-use graven_replica::StreamOffset;
+use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, MostLagging, Unfinished};
 use graven_replica::features::reports::view::TableView;
 use graven_replica::features::streams::table::Stream;
 use graven_replica::features::work::queue::{Delivery, State, WorkQueue};
+use graven_replica::workers::streams::directory::Entries;
+use graven_replica::workers::streams::reader::StreamCursor;
+use graven_replica::{LogOffset, StreamOffset};
 
-use super::reads::read;
 use super::{named, stream_of};
 use crate::context::NodeContext;
+use crate::disk::calls::{Waiter, with_permit};
 use crate::requests::ask::{report, report_linearizable};
 use crate::requests::refused::Refused;
 use crate::service::access::reach::Reach;
 use crate::service::operations::execute::Execute;
+use crate::service::streams::feed::unread;
 
 /// Cursors per page of a listing. Kept small because each cursor may cost a read of the log, to
 /// find the age of its oldest record.
-const PAGE: usize = 256;
+pub(crate) const PAGE: usize = 256;
+/// Searches for records in one call to a reading thread. A cancelled request ends after that call.
+const SEARCHES_AT_ONCE: usize = 32;
 
 pub(super) type CursorRows = Vec<(Arc<Stream>, CursorInfo)>;
 
@@ -50,12 +55,20 @@ impl Execute for DescribeCursors {
                 let after = after.unwrap_or(CursorName { stream: String::new(), name: String::new() });
                 report_linearizable(&context.log, move |tables| list(tables, &reach, stream.as_deref(), &after)).await?
             }
-            DescribeCursors::Lagging => return Ok((lagging(context, reach).await?, false)),
+            DescribeCursors::Lagging => return Ok((lagging(context, reach, PAGE).await?, false)),
         };
 
         let more = found.len() > PAGE;
         found.truncate(PAGE);
-        Ok((with_ages(context, found).await?, more))
+        Ok((with_ages(context, found).await, more))
+    }
+}
+
+impl Execute for MostLagging {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Vec<CursorInfo>, Refused> {
+        Ok(lagging(context, Reach::of(caller), PAGE.min(self.0.into())).await?)
     }
 }
 
@@ -74,8 +87,8 @@ fn list(tables: &TableView, reach: &Reach, only: Option<&str>, after: &CursorNam
     allowed.take(PAGE + 1).map(|(stream, name, queue)| describe(tables, stream, name, queue)).collect()
 }
 
-/// Returns one page of the cursors with the largest lag, from this node's local state.
-pub(crate) async fn lagging(context: &NodeContext, reach: Reach) -> Result<Vec<CursorInfo>, Failure> {
+/// Returns the `count` cursors with the largest lag, from this node's local state.
+pub(crate) async fn lagging(context: &NodeContext, reach: Reach, count: usize) -> Result<Vec<CursorInfo>, Failure> {
     let find = move |tables: &TableView| -> CursorRows {
         let all = tables
             .stream_cursors()
@@ -84,9 +97,9 @@ pub(crate) async fn lagging(context: &NodeContext, reach: Reach) -> Result<Vec<C
         let mut all: Vec<_> =
             all.filter(|(stream, name, _)| reach.has_cursor(tables.streams(), &stream.info.name, name)).collect();
         all.sort_by_cached_key(|(stream, _, queue)| std::cmp::Reverse(stream.next_offset().since(queue.offset())));
-        all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(tables, stream, name, queue)).collect()
+        all.into_iter().take(count).map(|(stream, name, queue)| describe(tables, stream, name, queue)).collect()
     };
-    with_ages(context, report(&context.log, find).await?).await
+    Ok(with_ages(context, report(&context.log, find).await?).await)
 }
 
 pub(super) fn describe(
@@ -137,35 +150,50 @@ pub(crate) fn unfinished((offset, delivery): (&StreamOffset, &Delivery)) -> Unfi
     }
 }
 
-/// When a record was appended; `None` if the record is trimmed or unreadable.
-pub(crate) async fn timestamp_at(context: &NodeContext, stream: Arc<Stream>, offset: StreamOffset) -> Option<u64> {
-    Some(
-        read(&context.log, &context.storage, &context.work, stream, None, vec![(offset, 0)], 0)
-            .await
-            .ok()?
-            .found
-            .pop()?
-            .timestamp,
-    )
+/// When each of these records was appended; `None` if it is trimmed or unreadable.
+pub(crate) async fn timestamps(context: &NodeContext, records: &[(Arc<Stream>, StreamOffset)]) -> Vec<Option<u64>> {
+    let mut timestamps = Vec::new();
+    for chunk in records.chunks(SEARCHES_AT_ONCE) {
+        let count = chunk.len();
+        let chunk = chunk.to_vec();
+        let storage = Arc::clone(&context.storage);
+        let log_first = LogOffset(context.log.view.borrow().first_offset);
+
+        let search = move || {
+            let entries = &mut Entries::new(&storage.records, log_first);
+            let find = |(stream, offset): &(Arc<Stream>, StreamOffset)| {
+                let found = Waiter::Hurried.run(|| StreamCursor::timestamp_at(entries, stream, *offset));
+                found.map_err(|error| unread(&storage, &error)).ok().flatten()
+            };
+            Vec::from_iter(chunk.iter().map(find))
+        };
+        let found = with_permit(&context.storage.disk_reads.old, search).await;
+        timestamps.extend(found.unwrap_or_else(|_| vec![None; count]));
+    }
+    timestamps
 }
 
 /// Fills in the age of each cursor's oldest unacknowledged record.
-pub(super) async fn with_ages(context: &NodeContext, found: CursorRows) -> Result<Vec<CursorInfo>, Failure> {
-    // Cursors that point at the same record share one read of that record's timestamp.
-    let mut infos = Vec::new();
-    let mut timestamps = HashMap::new();
-    for (stream, mut info) in found {
-        let offset = StreamOffset(info.offset);
-        if offset < stream.next_offset() {
-            let timestamp = match timestamps.entry((stream.info.id, offset)) {
-                Entry::Occupied(known) => *known.get(),
-                Entry::Vacant(new) => *new.insert(timestamp_at(context, stream, offset).await),
-            };
+pub(super) async fn with_ages(context: &NodeContext, found: CursorRows) -> Vec<CursorInfo> {
+    // Cursors that point at the same record share one search for that record.
+    let mut positions = HashMap::new();
+    let mut records = Vec::new();
+    for (stream, info) in found.iter().filter(|(stream, info)| info.offset < stream.info.next_offset) {
+        if let Entry::Vacant(new) = positions.entry((stream.info.id, info.offset)) {
+            new.insert(records.len());
+            records.push((Arc::clone(stream), StreamOffset(info.offset)));
+        }
+    }
+    let timestamps = timestamps(context, &records).await;
+
+    let now_ms = now_ms();
+    let with_age = |(stream, mut info): (Arc<Stream>, CursorInfo)| {
+        if let Some(&at) = positions.get(&(stream.info.id, info.offset)) {
             // If the record is trimmed or unreadable, its timestamp is unknown. Use the time since
             // the cursor last moved instead.
-            info.lag_ms = timestamp.map_or(info.still_ms, |timestamp| now_ms().saturating_sub(timestamp));
+            info.lag_ms = timestamps[at].map_or(info.still_ms, |timestamp| now_ms.saturating_sub(timestamp));
         }
-        infos.push(info);
-    }
-    Ok(infos)
+        info
+    };
+    found.into_iter().map(with_age).collect()
 }

@@ -1,18 +1,19 @@
 //! Describes a cursor in all partitions of a topic.
 
-use std::collections::HashSet;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use graven_net::server::{Caller, Failure};
 use graven_net::tls::Access;
-use graven_protocol::topic_work::{DescribeTopicCursor, PartitionCursor, TopicCursorInfo};
+use graven_protocol::topic_work::{DescribeTopicCursor, ListTopicCursors, PartitionCursor, TopicCursorInfo};
 use graven_protocol::work::{CursorInfo, CursorName};
 use graven_replica::features::reports::view::TableView;
 use graven_replica::features::streams::table::Stream;
 use graven_replica::features::work::queue::{UNFINISHED_MAX, WorkQueue};
 use graven_replica::features::work::topic::partitions_of;
 
-use super::info::{CursorRows, describe, holders, unfinished, with_ages};
+use super::info::{CursorRows, PAGE, describe, holders, unfinished, with_ages};
 use super::named;
 use super::topic::{TopicCursor, partitions_max};
 use crate::context::NodeContext;
@@ -22,6 +23,12 @@ use crate::service::access::reach::Reach;
 use crate::service::operations::execute::Execute;
 use crate::service::streams::feed::first_offset;
 
+/// The size of a page of a listing, counted in the partitions of its cursors.
+const PAGE_ROWS: usize = 2048;
+
+/// A topic's cursor without its lag, and its state in each partition.
+type Summary = (TopicCursorInfo, CursorRows);
+
 impl Execute for DescribeTopicCursor {
     const CHECKS_SCOPE: bool = true;
 
@@ -30,19 +37,48 @@ impl Execute for DescribeTopicCursor {
         let found = match self {
             DescribeTopicCursor::Named(cursor) => {
                 let (id, name) = TopicCursor::open(context, caller, &cursor).await?.key;
-                report(&context.log, move |tables| summary(tables, id, name, UNFINISHED_MAX)).await?
+                Vec::from_iter(report(&context.log, move |tables| summary(tables, id, name, UNFINISHED_MAX)).await?)
             }
-            DescribeTopicCursor::After(CursorName { stream, name }) => {
-                let id = named(&context.log, caller, &stream, Access::Read).await?.info.id;
-                let reach = Reach::of(caller);
-                let next = move |tables: &TableView| summary(tables, id, after(tables, &reach, id, &name)?, 0);
-                report(&context.log, next).await?
-            }
+            DescribeTopicCursor::After(cursor) => list(context, caller, cursor, 1).await?.0,
         };
-
-        let Some((info, partitions)) = found else { return Ok(None) };
-        Ok(Some(with_lag(context, info, partitions).await?))
+        Ok(with_lags(context, found).await.pop())
     }
+}
+
+impl Execute for ListTopicCursors {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
+        read_index(&context.log).await?;
+        let (found, more) = list(context, caller, self.0, PAGE).await?;
+        Ok((with_lags(context, found).await, more))
+    }
+}
+
+/// Up to `count` cursors of a topic whose names sort after that of `last`, and whether more may
+/// follow.
+async fn list(
+    context: &NodeContext,
+    caller: &Caller,
+    last: CursorName,
+    count: usize,
+) -> Result<(Vec<Summary>, bool), Failure> {
+    let id = named(&context.log, caller, &last.stream, Access::Read).await?.info.id;
+    let reach = Reach::of(caller);
+    let page = move |tables: &TableView| {
+        let mut page: Vec<Summary> = Vec::new();
+        let mut rows = 0;
+        while page.len() < count && rows < PAGE_ROWS {
+            let name = page.last().map_or(&last.name, |(info, _)| &info.name);
+            let Some(next) = after(tables, &reach, id, name).and_then(|name| summary(tables, id, name, 0)) else {
+                return (page, false);
+            };
+            rows += next.1.len();
+            page.push(next);
+        }
+        (page, true)
+    };
+    report(&context.log, page).await
 }
 
 /// The first cursor name after `name` in the topic `id`, skipping the cursors that `scope` does not
@@ -63,7 +99,7 @@ fn after(tables: &TableView, reach: &Reach, id: u64, name: &str) -> Option<Strin
 /// Describes a topic's cursor from the replicated state alone: a summary with up to `listed`
 /// unfinished records, and the cursor's state in each partition. Returns `None` if no partition has
 /// the cursor.
-fn summary(tables: &TableView, id: u64, name: String, listed: usize) -> Option<(TopicCursorInfo, CursorRows)> {
+fn summary(tables: &TableView, id: u64, name: String, listed: usize) -> Option<Summary> {
     let partitions = partitions_of(tables.streams(), id);
     let queues = tables.stream_cursors().in_each(&partitions, &name);
     let numbered = || (0..).zip(&queues).filter_map(|(number, queue)| Some((number, (*queue)?)));
@@ -94,26 +130,36 @@ fn summary(tables: &TableView, id: u64, name: String, listed: usize) -> Option<(
     Some((info, found))
 }
 
-/// Fills in the lag of a topic's cursor. In a partition where the cursor does not exist, all
+/// Fills in the lags of a topic's cursors. In a partition where a cursor does not exist, all
 /// records count as lag.
-async fn with_lag(
-    context: &NodeContext,
-    mut info: TopicCursorInfo,
-    mut found: CursorRows,
-) -> Result<TopicCursorInfo, Failure> {
-    for ((stream, cursor), _) in found.iter_mut().zip(&info.partitions).filter(|(_, row)| row.offset.is_none()) {
-        // Ignore a read error here, so that one unreadable partition does not fail the whole
-        // request.
-        let first = first_offset(context, Arc::clone(stream)).await.unwrap_or(stream.first_offset());
+async fn with_lags(context: &NodeContext, found: Vec<Summary>) -> Vec<TopicCursorInfo> {
+    let (mut infos, rows): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+    let mut rows: CursorRows = rows.into_iter().flatten().collect();
+
+    let mut firsts = HashMap::new();
+    let partitions = infos.iter().flat_map(|info| &info.partitions);
+    let is_missing: Vec<bool> = partitions.map(|partition| partition.offset.is_none()).collect();
+    for ((stream, cursor), _) in rows.iter_mut().zip(is_missing).filter(|(_, is_missing)| *is_missing) {
+        let first = match firsts.entry(stream.info.id) {
+            Entry::Occupied(known) => *known.get(),
+            // Ignore a read error here, so that one unreadable partition does not fail the whole
+            // request.
+            Entry::Vacant(new) => {
+                *new.insert(first_offset(context, Arc::clone(stream)).await.unwrap_or(stream.first_offset()))
+            }
+        };
         cursor.offset = first.0;
         cursor.lag = stream.next_offset().since(first);
     }
 
-    for (row, cursor) in info.partitions.iter_mut().zip(with_ages(context, found).await?) {
-        row.lag = cursor.lag;
-        row.lag_ms = cursor.lag_ms;
-        info.lag += cursor.lag;
-        info.lag_ms = info.lag_ms.max(cursor.lag_ms);
+    let mut cursors = with_ages(context, rows).await.into_iter();
+    for info in &mut infos {
+        for (row, cursor) in info.partitions.iter_mut().zip(&mut cursors) {
+            row.lag = cursor.lag;
+            row.lag_ms = cursor.lag_ms;
+            info.lag += cursor.lag;
+            info.lag_ms = info.lag_ms.max(cursor.lag_ms);
+        }
     }
-    Ok(info)
+    infos
 }

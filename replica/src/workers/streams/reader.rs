@@ -197,6 +197,21 @@ impl StreamCursor {
         Ok(cursor.next)
     }
 
+    /// When the record at `offset` was appended; `None` if it is trimmed. Reads no log entry whose
+    /// directory is cached.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn timestamp_at(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        offset: StreamOffset,
+    ) -> Result<Option<u64>, RecordReadError> {
+        let from = Start::at(offset.max(stream.first_offset()));
+        let (_, found) = StreamCursor::open_at(entries, stream, from, LogOffset::ZERO)?;
+        Ok(found.filter(|found| found.next == offset).map(|found| found.reach.last_ms))
+    }
+
     /// The stream offset of the first record that neither a trim of the stream nor a trim of the
     /// log has removed. In the archive, the index usually suffices. A block is decompressed only if
     /// the log's first offset lies among the stream's appends in that block.

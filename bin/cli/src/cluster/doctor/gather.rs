@@ -93,7 +93,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
             // it.
             listed => Ok(listed.unwrap_or_default()),
         };
-        facts.cursors = crate::cluster::status::lagging_cursors(&client).await;
+        facts.cursors = crate::cluster::status::lagging_cursors(&client, u16::MAX).await;
         facts.groups = client.run(&DescribeGroups::Lagging).await.ok().map(|(groups, _)| groups);
     }
 

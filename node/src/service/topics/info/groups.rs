@@ -31,7 +31,7 @@ use crate::requests::refused::Refused;
 use crate::service::access::reach::{Reach, check_stream};
 use crate::service::operations::execute::Execute;
 use crate::service::work::check_cursor;
-use crate::service::work::info::{timestamp_at, unfinished};
+use crate::service::work::info::{self, unfinished};
 
 /// Maximum number of log reads per request for finding the age of lagging records, divided equally
 /// among the groups. A listing of all topics may make the same number of reads again, to find the
@@ -351,7 +351,7 @@ async fn describe(context: &NodeContext, found: Vec<StoredGroup>, seeks_max: usi
             let oldest = (stream.info.id, StreamOffset(position.offset.unwrap_or(position.next_offset - position.lag)));
             let timestamp = match timestamps.get(&oldest) {
                 Some(known) => *known,
-                None => timestamp_at(context, Arc::clone(stream), oldest.1).await,
+                None => info::timestamps(context, &[(Arc::clone(stream), oldest.1)]).await[0],
             };
             timestamps.insert(oldest, timestamp);
 
