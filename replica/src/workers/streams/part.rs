@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crc32fast::Hasher;
-use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind, RecordRef};
+use graven_frame::{
+    Body, Chain, FEATURE_LARGE_META, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind, RecordRef,
+};
 use graven_protocol::streams::StreamHeadRef;
 use graven_raft::Index;
 
@@ -407,7 +409,11 @@ impl Append {
         let mut count = 0;
         let mut chunks = Vec::new();
         let mut crc = Hasher::new();
+        let mut features = 0;
         for group in groups {
+            if group.has_large_meta() {
+                features = FEATURE_LARGE_META;
+            }
             count += group.header().count;
             crc.combine(&Hasher::new_with_initial_len(group.crc(), group.body().len() as u64));
             chunks.extend_from_slice(group.body().chunks());
@@ -415,7 +421,7 @@ impl Append {
 
         let Append { term, index, timestamp_ms, .. } = *self;
         let spec = HeaderSpec { kind: Kind::Records, term, index: index.0, base_offset, count, timestamp_ms };
-        Frame::seal(spec, Chain::START, Body::from_chunks(chunks), crc.finalize())
+        Frame::seal_requiring(features, spec, Chain::START, Body::from_chunks(chunks), crc.finalize())
     }
 }
 
