@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Role;
 use crate::keys::Change;
 use crate::operation::{OPERATION_BYTES_MAX, Operation, Semantics};
+use crate::positions::CheckPosition;
 use crate::record_meta::{put_bytes, take_bytes};
 use crate::scheduled::{Due, Placement};
 use crate::work::CursorName;
@@ -74,6 +75,9 @@ pub enum Line {
     /// Schedules one or more records for later delivery to an existing stream or topic. A
     /// transaction has at most one `Schedule`.
     Schedule { name: String, placement: Placement, due: Due, records: PackedRecords },
+    /// Requires that the stream or topic `name` still has this `id`, and that no restore has lost
+    /// the record that was read `last`. A transaction has at most one `Read`.
+    Read { name: String, id: u64, last: Option<Box<CheckPosition>> },
 }
 
 /// Records packed into one buffer. Each record is stored as its metadata and its payload, with

@@ -91,7 +91,9 @@ pub(crate) async fn answer(
 
             let limit = BodyLimit { bytes: CHANGES_BYTES_MAX, of: "changes of keys may have" };
             let received = port.bodies.receive(by, parts, body, limit).await?;
-            let changes = ApplyChanges(parse_changes(&received.bytes).map_err(HttpError::usage)?);
+            let lines = received.bytes.clone();
+            let changes = by.node.compute(lines.len(), move || parse_changes(&lines)).await?;
+            let changes = ApplyChanges(changes.map_err(HttpError::usage)?);
             Ok(json_response(&json!({"revision": by.run(&changes).await?})))
         }
         _ if name.is_empty() => Err(HttpError::method("GET, HEAD, POST")),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use graven_net::server::{ErrorCode, Failure};
 use graven_node::handle::Admitted;
-use graven_node::render::transaction_input::{PlacedTransaction, TransactionInput};
+use graven_node::render::transaction_input::PlacedTransaction;
 use graven_node::render::transactions::{LINES_BYTES_MAX, json_committed, parse_lines};
 use graven_protocol::scheduled::Placement;
 use graven_protocol::transactions::{Retry, Transact};
@@ -36,21 +36,27 @@ pub(crate) async fn answer(
     let sequenced = Sequenced::of(by, parts, &mut query)?;
     query.finish()?;
     check_storable(parts)?;
-    let key = idempotency_key(parts)?;
+    let key = idempotency_key(parts)?.map(<[u8]>::to_vec);
 
     let received = port.bodies.receive(by, parts, body, LIMIT).await?;
-    let retry = match key {
-        Some(key) => Retry::Key { key: key.to_vec(), digest: digest(&[&received.bytes]) },
-        None => sequenced.map_or(Retry::Never, Sequenced::retry),
+    let retry = sequenced.map_or(Retry::Never, Sequenced::retry);
+    let text = received.bytes.clone();
+    let bytes = text.len();
+    let parse = move || {
+        let retry = key.map_or(retry, |key| Retry::Key { key, digest: digest(&[&text]) });
+        let input = parse_lines(&text)?;
+        Ok::<_, Failure>((retry, input.names()?, input))
     };
-    let PlacedTransaction { lines, warning } = place(by, parse_lines(&received.bytes)?).await?;
+    let (retry, names, input) = by.node.compute(bytes, parse).await??;
+
+    let partitions = partition_counts(by, names).await?;
+    let PlacedTransaction { lines, warning } = by.node.compute(bytes, move || input.place(&partitions)).await?;
 
     let committed = by.transact(Transact { retry, lines }).await.map_err(not_stored)?;
     Ok(with_warning(json_response(&json_committed(&committed)), warning))
 }
 
-async fn place(by: &Admitted, input: TransactionInput) -> Result<PlacedTransaction, Failure> {
-    let names = input.names()?;
+async fn partition_counts(by: &Admitted, names: BTreeMap<String, Placement>) -> Result<BTreeMap<String, u32>, Failure> {
     if names.values().any(|placement| *placement == Placement::ByKey) {
         by.catch_up_on_routing(Some(names.keys().cloned().collect())).await?;
     }
@@ -65,5 +71,5 @@ async fn place(by: &Admitted, input: TransactionInput) -> Result<PlacedTransacti
             Err(failure) => return Err(failure),
         }
     }
-    Ok(input.place(&partitions))
+    Ok(partitions)
 }

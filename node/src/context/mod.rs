@@ -46,7 +46,7 @@ use graven_net::server::{Caller, CallerLimits, Failure, KeyPage, ListenerHandle,
 use graven_net::task::Supervisor;
 use graven_replica::Stages;
 use graven_replica::features::snapshots::table::SnapshotCatalogue;
-use tokio::sync::{SetOnce, watch};
+use tokio::sync::{Semaphore, SetOnce, watch};
 
 use self::archive_state::ArchiveState;
 use self::disk_shares::DiskShares;
@@ -139,6 +139,9 @@ pub(crate) struct ClientsState {
     /// The limits of each caller, on all ports together.
     pub(crate) limits: CallerLimits,
     pub(crate) disk_shares: DiskShares,
+    /// Limits the threads that compute for large requests. With at least two, one long computation
+    /// does not delay all others.
+    pub(crate) computations: Arc<Semaphore>,
     /// Runs TCP append streams on the protocol thread. This field is set once that thread has
     /// started.
     pub(crate) tcp_executor: OnceLock<TcpExecutor>,
@@ -157,6 +160,7 @@ impl ClientsState {
             budget: ByteBudget::new(config.limits.queue_bytes),
             limits: CallerLimits::new(&listener_config(config)),
             disk_shares: DiskShares::default(),
+            computations: Arc::new(Semaphore::new(config.limits.port_threads.max(2))),
             tcp_executor: OnceLock::new(),
             listener: ListenerHandle::default(),
             calls: SetOnce::new(),

@@ -68,6 +68,7 @@ pub use crate::requests::refused::client_error;
 pub use crate::requests::write_error::WriteError;
 use crate::service::access::reach::Reach;
 pub use crate::service::access::token_cache::{Digest, Resource, TokenCache};
+pub use crate::service::large_work::Pace;
 pub use crate::service::read::client_feed::{ClientFeed, OwnFeed};
 pub use crate::service::read::positions::{IssuedPosition, ReadPosition, lost_in_stream};
 pub use crate::service::read::wait::Wait;

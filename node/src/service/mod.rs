@@ -17,6 +17,7 @@ mod append;
 pub(crate) mod cluster;
 mod cursors;
 pub(crate) mod keys;
+pub(crate) mod large_work;
 mod leader;
 pub(crate) mod locks;
 mod operations;

@@ -10,12 +10,14 @@ use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::task;
 use graven_net::tls::{Access, Role};
 use graven_protocol::group_header::Fence;
+use graven_protocol::positions::CheckPosition;
 use graven_protocol::record_meta::limited_bytes;
 use graven_protocol::streams::{StreamHead, is_stream_name};
 use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
 use graven_protocol::transactions::{
     Appended, Committed, Line, PackedRecords, Retry, TRANSACTION_NAMES_MAX, Transact, TransactReply,
 };
+use graven_protocol::work::dropped_during_read;
 use graven_raft::Index;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::features::keys::commands::KeyRequest;
@@ -28,9 +30,10 @@ use ring::digest::{SHA256, digest};
 
 use super::access::reach::{Reach, check_target};
 use super::access::rights::admit_records;
+use super::large_work::compute;
 use super::operations::execute::Execute;
 use super::storage::space::waives_share_for_steps;
-use super::streams::types::{INLINE_BYTES, fits_json_stream, is_json_type};
+use super::streams::types::{fits_json_stream, is_json_type};
 use super::work;
 use crate::context::NodeContext;
 use crate::context::known_streams::KnownStream;
@@ -39,6 +42,9 @@ use crate::requests::ask::{ask, submitter};
 use crate::requests::refused::Refused;
 
 type Lines = Arc<[(u32, Line)]>;
+
+/// A line causes about as much work as this many bytes of small records.
+const LINE_BYTES: usize = 16;
 
 /// How stream names are resolved to ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,9 +57,11 @@ impl Execute for Transact {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TransactReply, Refused> {
-        check_lines(caller, &self.lines)?;
+        let bytes = work_bytes(&self.lines);
+        let by = caller.clone();
+        let lines =
+            compute(context, bytes, move || check_lines(&by, &self.lines).map(|()| Lines::from(self.lines))).await??;
         let attempt = attempt_of(caller, self.retry)?;
-        let lines = Lines::from(self.lines);
 
         let mut lookup = Lookup::Cached;
         let mut has_created = false;
@@ -71,7 +79,10 @@ impl Execute for Transact {
                 Err(failure) => vec![(0, Step::Refuse(failure))],
             };
 
-            match submit(context, caller, Transaction::new(steps, attempt).made_from(&lines)).await {
+            let lines = Arc::clone(&lines);
+            let transaction =
+                compute(context, bytes, move || Transaction::new(steps, attempt).made_from(&lines)).await?;
+            match submit(context, caller, transaction).await {
                 Err(Refused::Rejected(Rejection::Line(_, cause)))
                     if *cause == Rejection::StreamGone && lookup == Lookup::Cached =>
                 {
@@ -106,11 +117,23 @@ impl Execute for Transact {
     }
 }
 
+/// The size of `lines`, as a measure of the work on them.
+pub(super) fn work_bytes(lines: &[(u32, Line)]) -> usize {
+    let bytes = |(_, line): &(u32, Line)| match line {
+        Line::Stream { records, .. } | Line::Schedule { records, .. } => LINE_BYTES + records.len_bytes(),
+        Line::Ack { offsets, .. } => LINE_BYTES + offsets.len(),
+        Line::Key(change) => LINE_BYTES + change.value.as_ref().map_or(0, Vec::len),
+        _ => LINE_BYTES,
+    };
+    lines.iter().map(bytes).sum()
+}
+
 /// Checks the caller's rights for each operation (`Line`) of a transaction, as far as its names
 /// tell. Also checks that the transaction does not name too many streams, keys and cursors.
 fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
     let mut names = HashSet::new();
     let mut in_partitions = HashSet::new();
+    let mut has_read = false;
     for (number, line) in lines {
         let (name, allowed) = match line {
             Line::Stream { name, records, .. } => {
@@ -122,6 +145,14 @@ fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
             Line::Revision { key, .. } => ((None, Some(key)), caller.check_name("key", key, Access::Read)),
             Line::Advance { cursor, .. } | Line::Ack { cursor, .. } => {
                 ((Some(&cursor.stream), Some(&cursor.name)), work::check_cursor(caller, cursor))
+            }
+            Line::Read { .. } if has_read => {
+                return Err(Failure::refused(ErrorCode::Usage, "a transaction has one read at most").at_line(*number));
+            }
+            Line::Read { name, .. } => {
+                has_read = true;
+                caller.check_stream(name, Access::Read).map_err(|failure| failure.at_line(*number))?;
+                continue;
             }
             Line::Lock(_) => continue,
         };
@@ -167,11 +198,20 @@ fn attempt_of(caller: &Caller, retry: Retry) -> Result<Option<Attempt>, Failure>
 /// Builds the steps of a transaction. First looks up its streams, validates its records, and checks
 /// that the caller may add them.
 async fn steps(
-    context: &NodeContext,
+    context: &Arc<NodeContext>,
     caller: &Caller,
     lines: &Lines,
     lookup: Lookup,
 ) -> Result<Vec<(u32, Step)>, Failure> {
+    // This comes first, because a restore may also be the cause of any other line's failure.
+    if let Some((number, Line::Read { name, id, last })) =
+        lines.iter().find(|(_, line)| matches!(line, Line::Read { .. }))
+    {
+        check_read(context, caller, name, *id, last.as_deref(), lookup)
+            .await
+            .map_err(|failure| failure.at_line(*number))?;
+    }
+
     let reach = Reach::of(caller);
     let mut streams = HashMap::new();
     let mut writable = HashSet::new();
@@ -185,7 +225,7 @@ async fn steps(
             Line::Advance { cursor, .. } | Line::Ack { cursor, .. } => {
                 (&cursor.stream, reach.access_for_cursor(&cursor.name))
             }
-            Line::Key(_) | Line::Revision { .. } | Line::Lock(_) => continue,
+            Line::Key(_) | Line::Revision { .. } | Line::Lock(_) | Line::Read { .. } => continue,
         };
 
         let at_line = |failure: Failure| failure.at_line(*number);
@@ -205,16 +245,33 @@ async fn steps(
     let is_admin = caller.role == Role::Admin;
     let builder = StepBuilder { streams, max_record_bytes, is_admin };
     let lines = Arc::clone(lines);
-    let steps = if bytes <= INLINE_BYTES {
-        builder.build(&lines)?
-    } else {
-        with_permit(&context.storage.disk_reads.recent, move || builder.build(&lines)).await??
-    };
+    let steps = compute(context, work_bytes(&lines), move || builder.build(&lines)).await??;
 
     if bytes > 0 {
         admit_records(context, caller, waives_share_for_steps(context, caller, &steps)).await?;
     }
     Ok(steps)
+}
+
+/// Checks a [`Line::Read`]. The leader checks again that the stream `id` exists.
+async fn check_read(
+    context: &Arc<NodeContext>,
+    caller: &Caller,
+    name: &str,
+    id: u64,
+    last: Option<&CheckPosition>,
+    lookup: Lookup,
+) -> Result<(), Failure> {
+    if find(context, caller, name, lookup).await?.id != id {
+        return Err(dropped_during_read(name));
+    }
+
+    let Some(last) = last else { return Ok(()) };
+    match last.clone().execute(context, caller).await.map_err(Failure::from) {
+        // The reader has the record already, so a damaged copy at the leader must not stop it.
+        Err(failure) if failure.code == ErrorCode::Damaged => Ok(()),
+        checked => checked,
+    }
 }
 
 async fn find(context: &NodeContext, caller: &Caller, name: &str, lookup: Lookup) -> Result<KnownStream, Failure> {
@@ -289,6 +346,7 @@ impl StepBuilder {
                 Step::Ack { cursor, hold: *hold, offsets: offsets.iter().copied().map(StreamOffset).collect() }
             }
             Line::Lock(fence) => Step::Lock(*fence),
+            Line::Read { id, .. } => Step::Stream { id: *id, next_offset: None },
             Line::Schedule { name, placement, due, records } => {
                 // Validate the scheduled records now by building their append, so that the append
                 // cannot fail when the records are due.

@@ -203,6 +203,19 @@ async fn a_dropped_stream_ends_its_consumer() {
 }
 
 #[tokio::test]
+async fn a_commit_does_not_move_the_cursor_of_a_later_stream_with_the_same_name() {
+    let (_dev, client) = with_orders().await;
+    let mut consumer = billing(&client).manual().await.unwrap();
+    next(&mut consumer).await;
+    client.stream("orders").remove().await.unwrap();
+    client.stream("orders").append(["x", "y", "z"]).await.unwrap();
+
+    let invoice = Transaction::new().append("invoices", ["a"]);
+    assert_eq!(consumer.commit_with(invoice).await.unwrap_err().code(), ErrorCode::NotFound);
+    assert_eq!(stored(&client).await, None);
+}
+
+#[tokio::test]
 async fn a_moved_cursor_ends_its_consumer() {
     let (_dev, client) = with_orders().await;
     let mut consumer = billing(&client).await.unwrap();

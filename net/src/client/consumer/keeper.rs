@@ -4,8 +4,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use graven_protocol::positions::{CheckPosition, ReadSource};
+use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::topics::partition_name;
-use graven_protocol::transactions::Committed;
+use graven_protocol::transactions::{Committed, Line};
 use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -189,17 +191,24 @@ impl Keeper {
         let first_own_line = u64::from(transaction.next_line());
         let mut lost_fence = None;
         let mut _outage = None;
+        let mut checks_in_transaction = !targets.is_empty();
 
         loop {
             let fence = self.await_fence(lost_fence).await?;
             let mut store = self.store.lock().await;
-            self.until_answered(|| self.check_history()).await?;
+            if !checks_in_transaction {
+                self.until_answered(|| self.check_history()).await?;
+            }
 
             let stored = store.offsets();
             let mut whole = transaction.clone().under_lock(fence);
             for (&partition, &next) in &targets {
                 let read = stored.get(&partition).copied().unwrap_or(0)..next;
                 whole = whole.advance(&partition_name(&self.source.name, partition), &self.cursor, read);
+            }
+            let read_line = Some(u64::from(whole.next_line()));
+            if checks_in_transaction {
+                whole = whole.with(self.read_line());
             }
 
             let committed = match self.source.client.inner.transact_until_settled(whole).await {
@@ -218,6 +227,14 @@ impl Keeper {
                     _outage = Some(self.pause_for(failure).await);
                     continue;
                 }
+                // A leader of the previous release cannot decode the transaction.
+                Err(Failure { code: ErrorCode::Usage, details, .. }) if checks_in_transaction && details.is_empty() => {
+                    checks_in_transaction = false;
+                    continue;
+                }
+                Err(failure) if failure.number("line") == read_line => {
+                    return Err(self.explain(failure.without_line()).await);
+                }
                 Err(failure) if failure.number("line") < Some(first_own_line) => return Ok(Err(failure)),
                 Err(failure) if failure.code == ErrorCode::Fenced => {
                     lost_fence = fence;
@@ -231,6 +248,21 @@ impl Keeper {
             self.publish(&store);
             return Ok(Ok(committed));
         }
+    }
+
+    /// The line by which the leader makes the checks of [`Keeper::check_history`].
+    fn read_line(&self) -> Line {
+        let Source { name, id, .. } = &self.source;
+        let source = if self.source.is_stream() {
+            ReadSource::Stream(*id)
+        } else {
+            ReadSource::Set(StreamSet::Topic { name: name.to_string(), id: *id, offsets: Vec::new() })
+        };
+
+        let last = self.shared.progress.borrow().last;
+        let last =
+            last.map(|last| Box::new(CheckPosition { source, offset: last.offset, timestamp_ms: last.timestamp }));
+        Line::Read { name: name.to_string(), id: *id, last }
     }
 
     /// Finds out whether a transaction has committed, after its session has expired.

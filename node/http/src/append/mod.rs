@@ -7,6 +7,10 @@ pub(crate) mod schedule;
 pub(crate) mod sessions;
 pub(crate) mod target;
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RECORD_HEADER_BYTES, RecordError};
 use graven_net::server::{Ack, Caller, ErrorCode, Failure};
 use graven_net::text_file;
@@ -19,6 +23,7 @@ use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::record_meta::limited_bytes;
+use graven_protocol::transactions::PackedRecords;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use hyper::Response;
 use hyper::body::Incoming;
@@ -45,7 +50,7 @@ pub(crate) async fn answer(
     by.may_write()?;
     let (mut query, key) = Query::with_bytes(parts, "key")?;
     let target = Target::of(&mut query)?;
-    let request = LogAppend::of(by, parts, &mut query, key)?;
+    let mut request = LogAppend::of(by, parts, &mut query, key)?;
     query.finish()?;
 
     if let Some(target) = &target {
@@ -62,8 +67,14 @@ pub(crate) async fn answer(
     let one_record = BodyLimit { bytes: request.record_bytes, of: RECORD_LIMIT_OF };
     let limit = if request.is_lines { REQUEST_LIMIT } else { one_record };
     let received = port.bodies.receive(by, parts, body, limit).await?;
+    request.body = received.bytes.clone();
+    if request.idempotency_key.is_some() {
+        request.body_digest = digest_of_records(by, &request.body, request.is_lines).await?;
+    }
+    let request = Arc::new(request);
+
     if let Some(target) = &target {
-        let response = Box::pin(target.append(by, &request, &received.bytes)).await?;
+        let response = Box::pin(target.append(by, &request)).await?;
         let may_have_keys = !matches!(request.format, InputFormat::Raw(RecordFields { key: None, .. }));
         let warning = match target.stream_name().filter(|_| may_have_keys) {
             Some(name) => partition_warning(by, name).await,
@@ -73,8 +84,8 @@ pub(crate) async fn answer(
     }
 
     let fence = request.lock.map(|fence| fence | LOCK_BIT);
-    let spec = GroupHeaderSpec { fence, ..request.spec(by, None, &received.bytes) };
-    let group = request.undivided_records(&received.bytes, false)?.finish(spec);
+    let spec = GroupHeaderSpec { fence, ..request.spec(by, None) };
+    let group = request.undivided_records(by, false).await?.finish(spec);
     if request.wants_receipt {
         check_receipt_size(&group)?;
     }
@@ -83,22 +94,26 @@ pub(crate) async fn answer(
     if request.wants_receipt { receipt(by, None, &ack).await } else { Ok(offsets(&ack)) }
 }
 
-/// The parameters and headers of a `POST /v1/log`, apart from its [`Target`].
-pub(crate) struct LogAppend<'a> {
+/// A `POST /v1/log`, apart from its [`Target`].
+pub(crate) struct LogAppend {
     pub(crate) expected_offset: Option<u64>,
     pub(crate) lock: Option<u64>,
     pub(crate) wants_receipt: bool,
-    pub(crate) idempotency_key: Option<&'a [u8]>,
+    pub(crate) idempotency_key: Option<Vec<u8>>,
     pub(crate) sequenced: Option<Sequenced>,
     pub(crate) when: Option<When>,
     format: InputFormat,
     /// Whether each line of the body is a record, as opposed to the whole body.
     is_lines: bool,
     record_bytes: usize,
+    /// Empty until the body is received.
+    body: Bytes,
+    /// The [`digest_of_records`], if the request has an idempotency key.
+    body_digest: u64,
 }
 
-impl<'a> LogAppend<'a> {
-    fn of(by: &Admitted, parts: &'a Parts, query: &mut Query, key: Option<Vec<u8>>) -> Result<Self, HttpError> {
+impl LogAppend {
+    fn of(by: &Admitted, parts: &Parts, query: &mut Query, key: Option<Vec<u8>>) -> Result<Self, HttpError> {
         let format = match (query.take("format").as_deref(), key) {
             (None | Some("raw"), key) => {
                 InputFormat::Raw(RecordFields { key: key.map(Into::into), ..Default::default() })
@@ -112,25 +127,27 @@ impl<'a> LogAppend<'a> {
             expected_offset: query.number("expect")?,
             lock: query.number("lock")?,
             wants_receipt: wants_receipt(query)?,
-            idempotency_key: idempotency_key(parts)?,
+            idempotency_key: idempotency_key(parts)?.map(<[u8]>::to_vec),
             sequenced: Sequenced::of(by, parts, query)?,
             when: When::of(query)?,
             is_lines: matches!(format, InputFormat::Json) || media_type(parts) == LINES,
             format,
             record_bytes: by.node.config().limits.max_record_bytes,
+            body: Bytes::new(),
+            body_digest: 0,
         })
     }
 
-    /// The header fields for appending `body` to the log or to `stream`: the expected offset, and
+    /// The header fields for appending the body to the log or to `stream`: the expected offset, and
     /// the session or idempotency key by which the leader detects a retry.
-    pub(crate) fn spec(&self, by: &Admitted, stream: Option<u64>, body: &[u8]) -> GroupHeaderSpec {
+    pub(crate) fn spec(&self, by: &Admitted, stream: Option<u64>) -> GroupHeaderSpec {
         let mut spec = GroupHeaderSpec { expected_offset: self.expected_offset, ..GroupHeaderSpec::default() };
         if let Some(Sequenced { session, sequence }) = self.sequenced {
             return GroupHeaderSpec { session: Some(session), sequence: Some(sequence), ..spec };
         }
 
-        let Some(key) = self.idempotency_key else { return spec };
-        set_idempotency_key(&mut spec, &by.caller, key, stream, body, self.is_lines);
+        let Some(key) = &self.idempotency_key else { return spec };
+        set_idempotency_key(&mut spec, &by.caller, key, stream, self.body_digest);
 
         // Include the record key and format in the hash, because they change the records that a
         // body yields.
@@ -144,21 +161,31 @@ impl<'a> LogAppend<'a> {
     }
 
     /// Like [`LogAppend::records`], for a target without partitions.
-    pub(crate) fn undivided_records(&self, body: &[u8], is_json: bool) -> Result<GroupBuilder, HttpError> {
-        Ok(self.records(body, is_json, 1, 0)?.builders.remove(0))
+    pub(crate) async fn undivided_records(
+        self: &Arc<Self>,
+        by: &Admitted,
+        is_json: bool,
+    ) -> Result<GroupBuilder, HttpError> {
+        Ok(self.records(by, is_json, 1, 0).await?.builders.remove(&0).unwrap_or_default())
     }
 
-    /// Encodes the records of `body` into one append builder per partition. Records without a key
-    /// go to the partition `keyless`. With `is_json`, blank lines are skipped.
-    pub(crate) fn records(
-        &self,
-        body: &[u8],
+    /// Encodes the records of the body, divided among `partitions`. Records without a key go to the
+    /// partition `keyless`. With `is_json`, blank lines are skipped.
+    pub(crate) async fn records(
+        self: &Arc<Self>,
+        by: &Admitted,
         is_json: bool,
         partitions: u32,
         keyless: u32,
     ) -> Result<DividedRecords, HttpError> {
+        let request = Arc::clone(self);
+        by.node.compute(self.body.len(), move || request.divide(is_json, partitions, keyless)).await?
+    }
+
+    fn divide(&self, is_json: bool, partitions: u32, keyless: u32) -> Result<DividedRecords, HttpError> {
+        let body = &self.body[..];
         let is_json = is_json || matches!(self.format, InputFormat::Json);
-        let mut builders = vec![GroupBuilder::new(); partitions as usize];
+        let mut builders = BTreeMap::new();
         let mut count = 0;
         let mut bytes = 0;
         let mut placements = Vec::new();
@@ -171,7 +198,7 @@ impl<'a> LogAppend<'a> {
 
             let key = if partitions > 1 { RecordFields::of(&meta).key } else { None };
             let partition = key.map_or(keyless, |key| partition_for_key(&key, partitions));
-            push(&mut builders[partition as usize], count, &meta, &payload, self.record_bytes)?;
+            push(builders.entry(partition).or_default(), count, &meta, &payload, self.record_bytes)?;
             placements.push(partition);
 
             count += 1;
@@ -185,10 +212,15 @@ impl<'a> LogAppend<'a> {
 
 /// The records of a request, divided among partitions.
 pub(crate) struct DividedRecords {
-    /// The records of each partition.
-    pub(crate) builders: Vec<GroupBuilder>,
+    /// The records of each partition that gets any.
+    pub(crate) builders: BTreeMap<u32, GroupBuilder>,
     /// The partition of each record, in the order of the body.
     pub(crate) placements: Vec<u32>,
+}
+
+/// Takes the records of `builder`, in the form that a transaction needs.
+pub(crate) fn pack(builder: &mut GroupBuilder) -> PackedRecords {
+    PackedRecords::of(&builder.finish(GroupHeaderSpec::default()))
 }
 
 /// The response to an append without a receipt: the records' offsets.
@@ -243,15 +275,14 @@ pub(crate) fn idempotency_key(parts: &Parts) -> Result<Option<&[u8]>, HttpError>
 const KEY_BYTES_MAX: usize = 128;
 
 /// Sets the session and sequence number by which the leader detects a retry of this append. The
-/// session is a hash of stream, caller and idempotency key. The sequence number is a hash of the
-/// body.
+/// session is a hash of stream, caller and idempotency key. The sequence number is the
+/// [`digest_of_records`].
 pub(crate) fn set_idempotency_key(
     spec: &mut GroupHeaderSpec,
     caller: &Caller,
     key: &[u8],
     stream: Option<u64>,
-    body: &[u8],
-    is_lines: bool,
+    body_digest: u64,
 ) {
     // For an append to a stream, the hash input begins with `u64::MAX` and the stream's id. Without
     // a stream, the input begins with the length of the caller's name, so the two kinds of input
@@ -260,7 +291,7 @@ pub(crate) fn set_idempotency_key(
     let digest = digest(&[&stream, &caller.name.len().to_le_bytes(), caller.name.as_bytes(), key]);
     spec.session = Some(digest | KEY_BIT);
     // Use at least 1, because the sequence number 0 means "no sequence number".
-    spec.sequence = Some(digest_of_records(body, is_lines).max(1));
+    spec.sequence = Some(body_digest.max(1));
 }
 
 /// Hashes `parts` with SHA-256 and returns the first 8 bytes. With a weaker hash, a caller could
@@ -274,8 +305,9 @@ pub(crate) fn digest(parts: &[&[u8]]) -> u64 {
     digest.as_ref().first_chunk::<8>().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-fn digest_of_records(body: &[u8], is_lines: bool) -> u64 {
-    digest(&[&[u8::from(is_lines)], body])
+pub(crate) async fn digest_of_records(by: &Admitted, body: &Bytes, is_lines: bool) -> Result<u64, Failure> {
+    let body = body.clone();
+    by.node.compute(body.len(), move || digest(&[&[u8::from(is_lines)], &body])).await
 }
 
 /// Appends a group of records atomically. If a producer has numbered the request, the leader
@@ -322,20 +354,14 @@ fn lines(body: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-pub(crate) fn group<'a>(
-    records: impl Iterator<Item = &'a [u8]>,
-    record_bytes: usize,
-    spec: GroupHeaderSpec,
-) -> Result<Group, HttpError> {
-    let mut builder = GroupBuilder::new();
-    for (at, record) in records.enumerate() {
-        push(&mut builder, at, &[], record, record_bytes)?;
-    }
-    if builder.count() == 0 { Err(no_records()) } else { Ok(builder.finish(spec)) }
-}
-
 /// Adds the request's record number `at` to `builder`. Fails if the record exceeds the size limits.
-fn push(builder: &mut GroupBuilder, at: usize, meta: &[u8], payload: &[u8], limit: usize) -> Result<(), Failure> {
+pub(crate) fn push(
+    builder: &mut GroupBuilder,
+    at: usize,
+    meta: &[u8],
+    payload: &[u8],
+    limit: usize,
+) -> Result<(), Failure> {
     let size = limited_bytes(meta.len(), payload.len());
     if size > limit {
         return Err(too_large(format!("record {at} has {size} bytes, the limit is {limit} (max_record_bytes)"), limit));

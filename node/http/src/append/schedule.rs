@@ -1,15 +1,16 @@
 //! `POST /v1/log` with `at` or `in`: schedules the records of one body, as one transaction.
 
-use graven_frame::GroupHeaderSpec;
+use std::sync::Arc;
+
 use graven_node::config::parse_duration;
 use graven_node::handle::{Admitted, WriteError};
 use graven_node::render::range::parse_due_time;
 use graven_protocol::scheduled::{Due, Placement};
-use graven_protocol::transactions::{Line, PackedRecords, Retry, Transact};
+use graven_protocol::transactions::{Line, Retry, Transact};
 use hyper::{Response, StatusCode};
 
 use super::sessions::Sequenced;
-use super::{LogAppend, digest, not_stored};
+use super::{LogAppend, digest, not_stored, pack};
 use crate::body::{Body, json_response};
 use crate::errors::HttpError;
 use crate::request::query::Query;
@@ -41,19 +42,20 @@ impl When {
         }
     }
 
-    /// Schedules the records of `body` for `destination`.
+    /// Schedules the records of `request` for `destination`.
     pub(crate) async fn schedule(
         &self,
         by: &Admitted,
         destination: Destination,
-        request: &LogAppend<'_>,
-        body: &[u8],
+        request: &Arc<LogAppend>,
         is_json: bool,
     ) -> Result<Response<Body>, HttpError> {
         let Destination { name, stream_id, placement } = destination;
-        let group = request.undivided_records(body, is_json)?.finish(GroupHeaderSpec::default());
+        let mut builder = request.undivided_records(by, is_json).await?;
+        let count = builder.count();
+        let records = by.node.compute(builder.len_bytes(), move || pack(&mut builder)).await?;
 
-        let spec = request.spec(by, Some(stream_id), body);
+        let spec = request.spec(by, Some(stream_id));
         let retry = spec.session.zip(spec.sequence).map_or(Retry::Never, |(key, records)| {
             let parts = [&records.to_le_bytes(), &[u8::from(placement == Placement::ByKey)][..], self.text.as_bytes()];
             // Start the idempotency key with a zero byte, which cannot occur in an HTTP header. The
@@ -62,14 +64,14 @@ impl When {
         });
         let retry = request.sequenced.map_or(retry, Sequenced::retry);
 
-        let line = Line::Schedule { name, placement, due: self.due, records: PackedRecords::of(&group) };
+        let line = Line::Schedule { name, placement, due: self.due, records };
         let lines = (1..).zip([line].into_iter().chain(request.lock.map(Line::Lock))).collect();
         let transaction = Transact { retry, lines };
         by.transact(transaction)
             .await
             .map_err(|error| not_stored(WriteError { failure: error.failure.without_line(), ..error }))?;
 
-        let mut response = json_response(&format_args!("{{\"scheduled\":{}}}", group.header().count));
+        let mut response = json_response(&format_args!("{{\"scheduled\":{count}}}"));
         *response.status_mut() = StatusCode::ACCEPTED;
         Ok(response)
     }

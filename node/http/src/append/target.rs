@@ -1,6 +1,8 @@
 //! `POST /v1/log` with `stream` or `topic`: looks up the target partitions, and makes one atomic
 //! append per partition. In a session, the appends to a topic are one transaction.
 
+use std::sync::Arc;
+
 use futures_util::TryFutureExt as _;
 use futures_util::future::join_all;
 use graven_frame::{Group, GroupHeaderSpec};
@@ -23,7 +25,9 @@ use serde_json::{Value, json};
 
 use super::schedule::Destination;
 use super::sessions::Sequenced;
-use super::{LogAppend, append, check_group_size, check_receipt_size, digest, not_stored, offsets, receipt};
+use super::{
+    DividedRecords, LogAppend, append, check_group_size, check_receipt_size, digest, not_stored, offsets, pack, receipt,
+};
 use crate::body::{Body, json_response};
 use crate::errors::HttpError;
 use crate::request::query::Query;
@@ -46,17 +50,18 @@ enum Kind {
 }
 
 /// The streams among which a request's records are divided.
+#[derive(Clone, Copy)]
 struct Streams {
-    /// All partitions of a topic, or the single stream of any other target.
-    partitions: Vec<Partition>,
+    /// Partition 0 of a topic, or the single stream of any other target.
+    first: Partition,
+    /// The number of a topic's partitions; 1 for any other target.
+    count: u32,
     is_json: bool,
 }
 
 impl Streams {
     /// The stand-in for a target that does not exist. No stream has the id 0.
-    fn missing() -> Streams {
-        Streams { partitions: vec![Partition { number: 0, stream_id: 0 }], is_json: false }
-    }
+    const MISSING: Streams = Streams { first: Partition { number: 0, stream_id: 0 }, count: 1, is_json: false };
 }
 
 #[derive(Clone, Copy)]
@@ -92,7 +97,7 @@ impl Target {
 
     /// Refuses the request before its body is read, if the caller lacks the rights or the
     /// preconditions are invalid.
-    pub(crate) fn check(&self, by: &Admitted, request: &LogAppend<'_>) -> Result<(), HttpError> {
+    pub(crate) fn check(&self, by: &Admitted, request: &LogAppend) -> Result<(), HttpError> {
         by.caller.check_stream(&self.name, Access::Write)?;
         if request.when.is_some() && (request.expected_offset.is_some() || request.wants_receipt) {
             return Err(HttpError::usage("scheduled records have no offsets yet; leave out `expect` and `receipt`"));
@@ -104,12 +109,7 @@ impl Target {
         if request.lock == Some(0) { Err(client_error(Rejection::LockLost).into()) } else { Ok(()) }
     }
 
-    pub(crate) async fn append(
-        &self,
-        by: &Admitted,
-        request: &LogAppend<'_>,
-        body: &[u8],
-    ) -> Result<Response<Body>, HttpError> {
+    pub(crate) async fn append(&self, by: &Admitted, request: &Arc<LogAppend>) -> Result<Response<Body>, HttpError> {
         // Look the stream up in this node's possibly stale state first, to save a round trip. Skip
         // this shortcut for scheduled records: they name their stream instead of giving its id, so
         // the leader would not notice a stale id. Skip it with an idempotency key too: the leader
@@ -120,14 +120,15 @@ impl Target {
             && let Some(info) = by.cached_stream(&self.name).await?.filter(|info| !info.is_dropped)
         {
             let streams = Streams {
-                partitions: vec![Partition { number: 0, stream_id: info.id }],
+                first: Partition { number: 0, stream_id: info.id },
+                count: 1,
                 is_json: is_json_type(&info.attributes.content_type),
             };
-            match self.append_to(by, &streams, request, body).await {
+            match self.append_to(by, streams, request).await {
                 Err(error) if error.is_not_found() && error.is_refused() => {}
                 // This node checks JSON itself, so the leader cannot notice an outdated stream.
                 Err(error) if error.is_conflict() && error.is_refused() && streams.is_json => {
-                    if self.find(by).await?.is_some_and(|current| current.partitions[0].stream_id == info.id) {
+                    if self.find(by).await?.is_some_and(|current| current.first.stream_id == info.id) {
                         return Err(error);
                     }
                 }
@@ -136,26 +137,21 @@ impl Target {
         }
 
         if let Some(streams) = self.find(by).await? {
-            match self.append_as_before(by, streams, request, body).await {
+            match self.append_as_before(by, streams, request).await {
                 // The stream was dropped after the lookup, or its creation was undone.
                 Err(error) if error.is_not_found() && error.is_refused() => {}
                 answered => return answered,
             }
         }
-        Box::pin(self.create_and_append(by, request, body)).await
+        Box::pin(self.create_and_append(by, request)).await
     }
 
-    async fn create_and_append(
-        &self,
-        by: &Admitted,
-        request: &LogAppend<'_>,
-        body: &[u8],
-    ) -> Result<Response<Body>, HttpError> {
-        let (id, is_new) = match self.create(by, request, body).await {
+    async fn create_and_append(&self, by: &Admitted, request: &Arc<LogAppend>) -> Result<Response<Body>, HttpError> {
+        let (id, is_new) = match self.create(by, request).await {
             // The leader creates no stream for a used sequence number. The request may still be a
             // retry whose stream was dropped since, and then gets its first answer.
             Err(refusal) if refusal.is_conflict() && request.sequenced.is_some() => {
-                return match self.append_to(by, &Streams::missing(), request, body).await {
+                return match self.append_to(by, Streams::MISSING, request).await {
                     Err(error) if error.is_refused() && (error.is_conflict() || error.is_not_found()) => Err(refusal),
                     answered => answered,
                 };
@@ -165,7 +161,7 @@ impl Target {
 
         let appending = async {
             let streams = self.find(by).await?.ok_or_else(|| missing_partition(&self.name, 0, 0))?;
-            self.append_as_before(by, streams, request, body).await
+            self.append_as_before(by, streams, request).await
         };
         let answer = appending.await;
         if is_new && answer.as_ref().is_err_and(HttpError::is_refused) {
@@ -178,51 +174,66 @@ impl Target {
     async fn append_as_before(
         &self,
         by: &Admitted,
-        mut streams: Streams,
-        request: &LogAppend<'_>,
-        body: &[u8],
+        streams: Streams,
+        request: &Arc<LogAppend>,
     ) -> Result<Response<Body>, HttpError> {
-        match self.append_to(by, &streams, request, body).await {
-            Err(error) if error.is_conflict() && streams.partitions.len() > 1 => {
-                let Some(count) = earlier_count(by, &streams, request, body).await else { return Err(error) };
-                streams.partitions.truncate(count as usize);
-                self.append_to(by, &streams, request, body).await
+        match self.append_to(by, streams, request).await {
+            Err(error) if error.is_conflict() && streams.count > 1 => {
+                let Some(count) = earlier_count(by, streams, request).await else { return Err(error) };
+                self.append_to(by, Streams { count, ..streams }, request).await
             }
             answered => answered,
         }
     }
 
-    /// Looks up the target's streams with a linearizable read, so that newly added partitions are
-    /// used immediately.
+    /// Looks up the target with a linearizable read, so that newly added partitions are used
+    /// immediately.
     async fn find(&self, by: &Admitted) -> Result<Option<Streams>, Failure> {
-        let Some(found) = by.run(&FindPartitions { topic: self.name.clone(), skip: 0 }).await? else { return Ok(None) };
-        let partitions = match self.kind {
-            Kind::Stream => vec![Partition { number: 0, stream_id: found.id }],
-            Kind::Partition(number) => {
-                let missing = || missing_partition(&self.name, number, found.ids.len());
-                vec![Partition { number, stream_id: *found.ids.get(number as usize).ok_or_else(missing)? }]
-            }
-            Kind::Topic => (0..).zip(found.ids).map(|(number, stream_id)| Partition { number, stream_id }).collect(),
+        let found = by.run(&FindPartitions { topic: self.name.clone(), skip: u32::MAX }).await?;
+        let Some(found) = found else { return Ok(None) };
+        let mut streams = Streams {
+            first: Partition { number: 0, stream_id: found.id },
+            count: if self.kind == Kind::Topic { found.count } else { 1 },
+            is_json: is_json_type(&found.content_type),
         };
-        Ok(Some(Streams { partitions, is_json: is_json_type(&found.content_type) }))
+
+        if let Kind::Partition(number @ 1..) = self.kind {
+            if number >= found.count {
+                return Err(missing_partition(&self.name, number, found.count as usize));
+            }
+            streams.first = self.partitions(by, found.id, vec![number]).await?[0];
+        }
+        Ok(Some(streams))
+    }
+
+    /// Looks up the partitions `numbers` of the topic, which was found with the id `topic_id`.
+    async fn partitions(&self, by: &Admitted, topic_id: u64, numbers: Vec<u32>) -> Result<Vec<Partition>, Failure> {
+        let wanted = numbers.len();
+        let mut found = by.cached_partitions(&self.name, numbers, Access::Read).await?;
+        found.retain(|(_, partition)| partition.topic.info.id == topic_id);
+        if found.len() < wanted {
+            return Err(missing_partition(&self.name, 0, 0));
+        }
+        Ok(found.iter().map(|(number, found)| Partition { number: *number, stream_id: found.stream.info.id }).collect())
     }
 
     /// Creates the target stream, without further partitions. Creates nothing if the append in
     /// `request` would be refused. Returns the stream's id, and whether it is new.
-    async fn create(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<(u64, bool), HttpError> {
+    async fn create(&self, by: &Admitted, request: &Arc<LogAppend>) -> Result<(u64, bool), HttpError> {
         if let Kind::Partition(number @ 1..) = self.kind {
             return Err(missing_partition(&self.name, number, 0).into());
         }
 
         let CreateForAppend { stream, append } =
-            CreateForAppend::new(&self.name, self.first_append(by, request, body)?);
+            CreateForAppend::new(&self.name, self.first_append(by, request).await?);
         by.create_stream(stream, Some(append)).await.map_err(not_stored)
     }
 
     /// Describes the first append to a new stream, so that the leader can check the append before
     /// it creates the stream. Fails if this node would refuse the records.
-    fn first_append(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<FirstAppend, HttpError> {
-        let group = self.parts(by, &Streams::missing(), request, body)?.remove(0).group;
+    async fn first_append(&self, by: &Admitted, request: &Arc<LogAppend>) -> Result<FirstAppend, HttpError> {
+        let group = self.parts(by, Streams::MISSING, request).await?.remove(0).group;
+        let bytes = group.header().len;
 
         let identity = match request.sequenced {
             Some(Sequenced { session, sequence }) => Identity::Session { session, sequence },
@@ -235,33 +246,33 @@ impl Target {
             None => Form::Append,
         };
         if form != Form::Append {
-            check_fits(PackedRecords::of(&group).len_bytes() + TRANSACTION_FRAMING_BYTES)?;
+            let packed = by.node.compute(bytes as usize, move || PackedRecords::of(&group).len_bytes()).await?;
+            check_fits(packed + TRANSACTION_FRAMING_BYTES)?;
         }
 
-        let bytes = group.header().len;
         Ok(FirstAppend { bytes, expected_offset: request.expected_offset, lock: request.lock, identity, form })
     }
 
     async fn append_to(
         &self,
         by: &Admitted,
-        streams: &Streams,
-        request: &LogAppend<'_>,
-        body: &[u8],
+        streams: Streams,
+        request: &Arc<LogAppend>,
     ) -> Result<Response<Body>, HttpError> {
         if let Some(when) = &request.when {
-            let Partition { number, stream_id } = streams.partitions[0];
+            let Partition { number, stream_id } = streams.first;
             let placement = if self.kind == Kind::Topic { Placement::ByKey } else { Placement::Stream };
             let destination = Destination { name: partition_name(&self.name, number), stream_id, placement };
-            return Box::pin(when.schedule(by, destination, request, body, streams.is_json)).await;
+            return Box::pin(when.schedule(by, destination, request, streams.is_json)).await;
         }
         if let Some(sequenced) = request.sequenced.filter(|_| self.kind == Kind::Topic) {
-            return Box::pin(self.append_atomically(by, streams, request, sequenced, body)).await;
+            return Box::pin(self.append_atomically(by, streams, request, sequenced)).await;
         }
 
-        let parts = self.parts(by, streams, request, body)?;
+        let mut parts = self.parts(by, streams, request).await?;
         if streams.is_json {
-            parts.iter().try_for_each(|part| check_json(&part.group))?;
+            let check = move || parts.iter().try_for_each(|part| check_json(&part.group)).map(|()| parts);
+            parts = by.node.compute(request.body.len(), check).await??;
         }
 
         let stored = self.append_parts(by, request, &parts).await?;
@@ -282,7 +293,7 @@ impl Target {
     async fn append_parts(
         &self,
         by: &Admitted,
-        request: &LogAppend<'_>,
+        request: &LogAppend,
         parts: &[Part],
     ) -> Result<Vec<(u32, Ack)>, HttpError> {
         // With an idempotency key, send the first partition's records before the others. If the key
@@ -318,20 +329,22 @@ impl Target {
     async fn append_atomically(
         &self,
         by: &Admitted,
-        streams: &Streams,
-        request: &LogAppend<'_>,
+        streams: Streams,
+        request: &Arc<LogAppend>,
         sequenced: Sequenced,
-        body: &[u8],
     ) -> Result<Response<Body>, HttpError> {
-        let count = streams.partitions.len() as u32;
+        let count = streams.count;
         // Derive the partition for records without a key from the session and sequence number, so
         // that a retry reports the same partition.
         let keyless = digest(&[&sequenced.session.to_le_bytes(), &sequenced.sequence.to_le_bytes()]) as u32 % count;
-        let divided = request.records(body, streams.is_json, count, keyless)?;
+        let divided = request.records(by, streams.is_json, count, keyless).await?;
+
+        let DividedRecords { builders, placements } = divided;
+        let pack_all =
+            move || Vec::from_iter(builders.into_iter().map(|(number, mut builder)| (number, pack(&mut builder))));
 
         let mut lines = Vec::from_iter(request.lock.map(Line::Lock));
-        for (partition, mut builder) in (0..).zip(divided.builders).filter(|(_, builder)| builder.count() > 0) {
-            let records = PackedRecords::of(&builder.finish(GroupHeaderSpec::default()));
+        for (partition, records) in by.node.compute(request.body.len(), pack_all).await? {
             lines.push(Line::Stream { name: partition_name(&self.name, partition), records, expected: None });
         }
         let transaction = Transact { retry: sequenced.retry(), lines: (1..).zip(lines).collect() };
@@ -346,30 +359,30 @@ impl Target {
         let ranges = stored.iter().map(|(name, range)| json_range(number(name), range.first, range.last));
         let mut answer = topic_answer(ranges.collect());
         answer["partition_count"] = count.into();
-        answer["placements"] = divided.placements.into();
-        Ok(json_response(&answer))
+        let respond = move || {
+            answer["placements"] = placements.into();
+            json_response(&answer)
+        };
+        let response = by.node.compute(request.body.len(), respond).await;
+        response.map_err(|failure| HttpError::from(failure).after("the records are stored"))
     }
 
     /// Divides the request's records among `streams`. Returns at least one part.
-    fn parts(
-        &self,
-        by: &Admitted,
-        streams: &Streams,
-        request: &LogAppend<'_>,
-        body: &[u8],
-    ) -> Result<Vec<Part>, HttpError> {
-        let count = streams.partitions.len() as u32;
-        let spec = request.spec(by, Some(streams.partitions[0].stream_id), body);
+    async fn parts(&self, by: &Admitted, streams: Streams, request: &Arc<LogAppend>) -> Result<Vec<Part>, HttpError> {
+        let Streams { first, count, is_json } = streams;
+        let spec = request.spec(by, Some(first.stream_id));
         // A retry must choose the same partition for the records without a key.
         let keyless = spec.session.map_or_else(|| by.node.uptime().subsec_micros(), |session| session as u32);
-        let builders = request.records(body, streams.is_json, count, keyless % count)?.builders;
+        let builders = request.records(by, is_json, count, keyless % count).await?.builders;
+        let partitions = match count {
+            1 => vec![first],
+            _ => self.partitions(by, first.stream_id, builders.keys().copied().collect()).await?,
+        };
 
         let mut parts = Vec::new();
-        for (&Partition { number: partition, stream_id }, mut builder) in streams.partitions.iter().zip(builders) {
-            if builder.count() == 0 {
-                continue;
-            }
-
+        for (Partition { number: partition, stream_id }, mut builder) in
+            partitions.into_iter().zip(builders.into_values())
+        {
             let spec = if self.kind == Kind::Topic { spec_of_part(spec, parts.len(), count) } else { spec };
             let name = partition_name(&self.name, partition);
             let lock = request.lock.unwrap_or_default();
@@ -390,11 +403,11 @@ impl Target {
 
 /// The number of partitions that an earlier attempt of `request` has used, if the topic has grown
 /// since. The retry must divide its records in the same way.
-async fn earlier_count(by: &Admitted, streams: &Streams, request: &LogAppend<'_>, body: &[u8]) -> Option<u32> {
-    let spec = request.spec(by, Some(streams.partitions[0].stream_id), body);
+async fn earlier_count(by: &Admitted, streams: Streams, request: &Arc<LogAppend>) -> Option<u32> {
+    let spec = request.spec(by, Some(streams.first.stream_id));
     let key = spec_of_part(spec, 0, 1).session?;
     let stored = by.keyed_digest(key).await.ok()??;
-    (1..streams.partitions.len() as u32).find(|count| spec_of_part(spec, 0, *count).sequence == Some(stored))
+    (1..streams.count).find(|count| spec_of_part(spec, 0, *count).sequence == Some(stored))
 }
 
 /// Derives the idempotency key for one part of an append that is split across a topic's partitions.

@@ -1,8 +1,8 @@
 //! Bounds the memory of responses that their callers have not read yet.
 //!
 //! Each large chunk of a response counts against a memory limit, from when it is encoded until the
-//! connection has written it. Its size is not known earlier, because a body encodes a whole log
-//! entry at a time. So each thread can exceed the limit by one chunk. Small chunks are not counted,
+//! connection has written it. Its size is not known earlier, because a body encodes whole
+//! records. So each thread can exceed the limit by one chunk. Small chunks are not counted,
 //! because the limit on connections bounds their memory.
 //!
 //! While the total or a caller's share is at its limit, that caller's bodies are not polled. While

@@ -19,7 +19,7 @@ use super::positions::Position;
 use super::replay::Replay;
 use super::source::Source;
 use super::trims::{EarlierTrims, Missed};
-use super::{OpenedRange, READ_BYTES, Range};
+use super::{OpenedRange, Range};
 use crate::body::{BodyError, ChunkSource};
 use crate::events::{COMMENT, LiveEvents, error_comment};
 use crate::topics::check_not_grown;
@@ -113,7 +113,7 @@ pub(crate) fn each_record(
     for frame in frames {
         let records = Records::of_frame(frame, from).map_err(|cause| BodyError(cause.to_string()))?;
         let Some(mut records) = records.as_ref().map(Records::iter) else { continue };
-        while let Some(record) = records.next() {
+        while let Some(record) = records.next_borrowed() {
             from = record.offset + 1;
             write(&RecordRef {
                 offset: record.offset,
@@ -248,11 +248,11 @@ impl RangeBody {
     /// Waits for the feed's next item. `None` tells the client of an endless read to reconnect,
     /// because this node stops or lags.
     async fn next_item(&mut self) -> Option<FeedItem> {
-        let Some((live, _)) = &self.endless else { return Some(self.feed.next(READ_BYTES).await) };
+        let Some((live, _)) = &self.endless else { return Some(self.feed.next_piece(self.position.next).await) };
         let item = tokio::select! {
             biased;
             () = live.stopped(), if self.has_id => return None,
-            item = self.feed.next(READ_BYTES) => item,
+            item = self.feed.next_piece(self.position.next) => item,
         };
         Some(item).filter(|item| !matches!(item, FeedItem::End(failure) if failure.code == ErrorCode::Unavailable))
     }
@@ -392,13 +392,6 @@ impl ChunkSource for RangeBody {
                     // Records before a future start keep the feed from reporting progress.
                     if out.is_empty() && self.has_events() && !self.limits.is_at_end {
                         return Some(Ok(self.position_event().into()));
-                    }
-
-                    // Yield to other tasks explicitly. Shortened previews of large records never
-                    // fill the socket's buffer, so without a yield this read would starve other
-                    // requests.
-                    if self.format.preview() != Preview::WHOLE {
-                        tokio::task::yield_now().await;
                     }
                 }
                 FeedItem::Trimmed { from, to } => {

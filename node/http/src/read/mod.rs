@@ -38,8 +38,6 @@ use super::topics::{Naming, check_not_topic, with_warning};
 use super::work::flag;
 use crate::request::query::Query;
 
-pub(crate) const READ_BYTES: usize = 64 << 10;
-
 /// The query parameters of `GET /v1/log`.
 struct Range {
     from: From,

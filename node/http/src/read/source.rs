@@ -11,6 +11,7 @@ use hyper::header::HeaderValue;
 use crate::errors::HttpError;
 use crate::request::query::Query;
 use crate::streams::existing;
+use crate::topics::cached_partition_count;
 
 /// The selection of records that a read asks for: the whole log, or certain streams.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,12 +77,12 @@ impl Source {
             Source::Stream(name) => return Ok(one(existing(by, name).await?)),
             Source::Partition(topic, number) => {
                 existing(by, topic).await?;
-                let partitions = by.all_partitions(topic, Access::Read).await?;
-                let Some(stream) = partitions.get(*number as usize) else {
-                    let message = format!("the topic {topic:?} has no partition {number}; it has {}", partitions.len());
+                let Some((_, partition)) = by.cached_partitions(topic, vec![*number], Access::Read).await?.pop() else {
+                    let count = cached_partition_count(by, topic).await?;
+                    let message = format!("the topic {topic:?} has no partition {number}; it has {count}");
                     return Err(Failure::refused(ErrorCode::NotFound, message).into());
                 };
-                return Ok(one(stream.info.clone()));
+                return Ok(one(partition.stream.info.clone()));
             }
             Source::Topic(name, offsets) => {
                 StreamSet::Topic { name: name.clone(), id: existing(by, name).await?.id, offsets: offsets.clone() }

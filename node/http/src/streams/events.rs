@@ -14,7 +14,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
+use graven_net::server::{ErrorCode, Failure, FeedItem};
 use graven_node::handle::{ClientFeed, StreamFeed};
 use serde_json::json;
 use tokio::time::Instant;
@@ -22,7 +22,6 @@ use tokio::time::Instant;
 use super::reads::{Kind, Messages, Reader, next_cursor, trimmed};
 use crate::body::{Body, BodyError, streamed};
 use crate::events::{COMMENT, LiveEvents, error_comment};
-use crate::read::READ_BYTES;
 
 /// An event stream is ended after this long and the client reconnects. The limit lets HTTP caches
 /// share the responses between clients.
@@ -136,7 +135,7 @@ impl Events {
 
     async fn choose_encoding(&mut self) -> Result<(), Failure> {
         while self.feed.stream().and_then(StreamFeed::end).is_some_and(|(end, _)| self.next < end.0) {
-            match self.feed.next(READ_BYTES).await {
+            match self.feed.next_piece(self.waiting.next).await {
                 FeedItem::Frames(frames) => {
                     self.waiting.add(frames).map_err(|cause| Failure::refused(ErrorCode::Damaged, cause.0))?;
                 }
@@ -195,7 +194,7 @@ impl Events {
             if out.is_empty() {
                 let live = Arc::clone(&self.live);
                 let item = tokio::select! {
-                    item = self.feed.next(READ_BYTES) => item,
+                    item = self.feed.next_piece(self.waiting.next) => item,
                     () = live.stopped() => return None,
                 };
                 if let Err(failure) = self.reader.check_whole(&self.feed) {

@@ -8,12 +8,11 @@
 //! repeated append no matter which node received the request.
 
 pub(crate) mod events;
+mod messages;
 pub(crate) mod reads;
 
-use bytes::Bytes;
 use graven_frame::{Group, GroupHeaderSpec, MAX_GROUP_BYTES};
 use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as NodeResponse};
-use graven_net::text_file;
 use graven_net::tls::{Access, UnixTime};
 use graven_node::handle::{Admitted, NodeHandle, WriteError, client_error, without_parameters};
 use graven_node::render::range::parse_time;
@@ -36,12 +35,11 @@ use hyper::{Method, Response, StatusCode};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use serde_json::json;
-use serde_json::value::RawValue;
 
 use super::HttpPort;
 use super::append::{
-    REQUEST_LIMIT, append, check_receipt_size, group, idempotency_key, not_stored, receipt, set_idempotency_key,
-    wants_receipt,
+    REQUEST_LIMIT, append, check_receipt_size, digest_of_records, idempotency_key, not_stored, receipt,
+    set_idempotency_key, wants_receipt,
 };
 use super::body::{Body, LINES, Received, empty, full, json_response, typed};
 use super::errors::HttpError;
@@ -252,27 +250,26 @@ impl StreamRequest<'_> {
         let changes = self.retention()?;
         let source = self.source(&mut attributes).await?;
         let received = self.port.bodies.receive(self.by, self.parts, body, REQUEST_LIMIT).await?;
-        let messages = messages(&attributes.content_type, &received.bytes)?;
+        let messages = messages::encode(self.by, &attributes.content_type, &received.bytes).await?;
         let is_closed = self.closes();
         let topic = TopicHeaders::of(&self.parts.headers)?;
-        if !topic.is_plain() && !messages.is_empty() {
+        if !topic.is_plain() && messages.is_some() {
             let message = "with Stream-Partitions or Stream-Compact, send no body; append at /v1/log?topic=NAME";
             return Err(HttpError::usage(message));
         }
 
         let head = StreamHead { name: self.name.clone(), closes: is_closed, ..StreamHead::default() };
-        let append = if messages.is_empty() {
-            None
-        } else {
-            let bytes = self.records(0, &head, &messages, GroupHeaderSpec::default())?.header().len;
-            Some(FirstAppend { bytes, ..FirstAppend::default() })
-        };
+        let first_offset = source.map_or(0, |source| source.next_offset());
+        let spec = GroupHeaderSpec { expected_offset: Some(first_offset), ..GroupHeaderSpec::default() };
+        let messages = messages.map(|mut builder| builder.finish(spec));
+        let sized = messages.as_ref().map(|messages| self.records(0, &head, messages)).transpose()?;
+        let first_append = sized.map(|records| FirstAppend { bytes: records.header().len, ..FirstAppend::default() });
 
         let usual = if topic.is_compacted() { Keep::Forever } else { Keep::default() };
         let stream = CreateStream {
             name: self.name.clone(),
             attributes: attributes.clone(),
-            is_closed: is_closed && messages.is_empty(),
+            is_closed: is_closed && messages.is_none(),
             source,
             retention: StreamRetention {
                 keep: changes.keep.unwrap_or(usual),
@@ -280,7 +277,7 @@ impl StreamRequest<'_> {
             },
         };
         let (id, is_new) = if topic.is_plain() {
-            self.by.create_stream(stream, append).await.map_err(Failure::from)?
+            self.by.create_stream(stream, first_append).await.map_err(Failure::from)?
         } else {
             topic.create(self.by, stream).await?
         };
@@ -288,7 +285,6 @@ impl StreamRequest<'_> {
             topic.check_existing(self.by, &self.name).await?;
         }
 
-        let first_offset = source.map_or(0, |source| source.next_offset());
         let mut info = if is_new { self.after_write().await? } else { self.existing().await? };
         // Append the request's initial messages if the stream is new, and also if it exists but is
         // still empty. An earlier attempt may have created the stream and then failed.
@@ -296,7 +292,7 @@ impl StreamRequest<'_> {
         let is_alike = is_same_type(&info.attributes.content_type, &attributes.content_type)
             && (info.attributes.ttl_seconds, info.attributes.expires_ms)
                 == (attributes.ttl_seconds, attributes.expires_ms)
-            && (info.is_closed == is_closed || is_fresh && !messages.is_empty())
+            && (info.is_closed == is_closed || is_fresh && messages.is_some())
             && self.is_fork_of(&info, source);
         if !is_new && !is_alike {
             let message = format!(
@@ -309,9 +305,9 @@ impl StreamRequest<'_> {
         if !is_new && changes != StreamChanges::default() {
             self.by.run(&SetStream { name: self.name.clone(), changes }).await?;
         }
-        if is_fresh && !messages.is_empty() {
-            let spec = GroupHeaderSpec { expected_offset: Some(first_offset), ..GroupHeaderSpec::default() };
-            if let Err(error) = self.send(id, &head, messages, spec).await {
+        if let Some(messages) = messages.filter(|_| is_fresh) {
+            let records = self.records(id, &head, &messages)?;
+            if let Err(error) = append(self.by, &records, Numbering::None).await.map_err(not_stored) {
                 if is_new && error.is_refused() {
                     self.by.undo_creation(&self.name, id).await;
                 }
@@ -504,10 +500,9 @@ impl StreamRequest<'_> {
             let message = format!("the stream is of type {own:?}, not {content_type:?}; send that Content-Type");
             return Err(Failure::refused(ErrorCode::Conflict, message).into());
         }
-        let messages = messages(content_type, &received.bytes)?;
-        if messages.is_empty() {
+        let Some(mut messages) = messages::encode(self.by, content_type, &received.bytes).await? else {
             return Err(HttpError::usage("the body has no message to append"));
-        }
+        };
 
         let order = self.header(&SEQ).unwrap_or_default().to_owned();
         if order.len() > STREAM_TEXT_BYTES_MAX {
@@ -517,11 +512,12 @@ impl StreamRequest<'_> {
         let head = StreamHead { name: self.name.clone(), closes, lock, producer, order, ..StreamHead::default() };
         let mut spec = GroupHeaderSpec { expected_offset: self.conditions.offset, ..GroupHeaderSpec::default() };
         if let Some(key) = key {
-            set_idempotency_key(&mut spec, &self.by.caller, key, Some(info.id), &received.bytes, false);
+            let body_digest = digest_of_records(self.by, &received.bytes, false).await?;
+            set_idempotency_key(&mut spec, &self.by.caller, key, Some(info.id), body_digest);
         }
 
         let after = |ack: &Ack| Position::new(&self.by.node, info.id, ack.last + 1);
-        let records = self.records(info.id, &head, &messages, spec)?;
+        let records = self.records(info.id, &head, &messages.finish(spec))?;
         match append(self.by, &records, Numbering::of(head.producer.as_ref())).await {
             Ok(ack) if self.has_receipt => {
                 let mut response = receipt(self.by, Some(&self.name), &ack).await?;
@@ -558,29 +554,9 @@ impl StreamRequest<'_> {
         if self.conditions.lock == Some(0) { Err(client_error(Rejection::LockLost).into()) } else { Ok(()) }
     }
 
-    /// Appends `messages` to stream `id` atomically.
-    async fn send(
-        &self,
-        id: u64,
-        head: &StreamHead,
-        messages: Vec<Bytes>,
-        spec: GroupHeaderSpec,
-    ) -> Result<Ack, HttpError> {
-        let records = self.records(id, head, &messages, spec)?;
-        append(self.by, &records, Numbering::of(head.producer.as_ref())).await.map_err(not_stored)
-    }
-
-    /// Encodes `messages` as an append to the stream `id`, and checks their size.
-    fn records(
-        &self,
-        id: u64,
-        head: &StreamHead,
-        messages: &[Bytes],
-        spec: GroupHeaderSpec,
-    ) -> Result<Group, HttpError> {
-        let record_bytes = self.by.node.config().limits.max_record_bytes;
-        let records = group(messages.iter().map(|message| &message[..]), record_bytes, spec)?;
-        let records = records.with_first_meta(&head.encode(), Fence::Stream(id).encode());
+    /// Makes `messages` an append to the stream `id`, and checks its size.
+    fn records(&self, id: u64, head: &StreamHead, messages: &Group) -> Result<Group, HttpError> {
+        let records = messages.with_first_meta(&head.encode(), Fence::Stream(id).encode());
         if records.body().len() > MAX_GROUP_BYTES {
             let message = format!(
                 "the messages take more than {MAX_GROUP_BYTES} bytes, including a few bytes for each; send fewer"
@@ -714,29 +690,6 @@ pub(crate) fn essence(content_type: &str) -> &str {
     without_parameters(if content_type.is_empty() { DEFAULT_TYPE } else { content_type })
 }
 
-/// Splits a body into messages: the elements of a JSON array, or the body as a whole.
-fn messages(content_type: &str, body: &Bytes) -> Result<Vec<Bytes>, HttpError> {
-    if body.is_empty() {
-        return Ok(Vec::new());
-    }
-    if !essence(content_type).eq_ignore_ascii_case("application/json") {
-        return Ok(vec![body.clone()]);
-    }
-
-    let wrong = |why: serde_json::Error| {
-        let why = text_file::encoding_problem(body).unwrap_or_else(|| why.to_string());
-        HttpError::usage(format!("the body is not JSON: {why}"))
-    };
-    let json = text_file::without_mark(body);
-    let is_array = json.trim_ascii_start().starts_with(b"[");
-    let values: Vec<&RawValue> = if is_array {
-        serde_json::from_slice(json).map_err(wrong)?
-    } else {
-        vec![serde_json::from_slice(json).map_err(wrong)?]
-    };
-    Ok(values.into_iter().map(|value| body.slice_ref(value.get().as_bytes())).collect())
-}
-
 /// Parses a header's number as the Durable Streams protocol requires: digits only, without leading
 /// zeros.
 fn number(text: &str) -> Option<u64> {
@@ -755,19 +708,6 @@ fn changed(answer: &NodeResponse) -> Result<(), HttpError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_json_array_is_split_into_its_elements() {
-        let of = |body: &'static str| messages("application/json; charset=utf-8", &Bytes::from(body));
-        let texts = |body| {
-            of(body).expect("good").iter().map(|it| String::from_utf8_lossy(it).into_owned()).collect::<Vec<_>>()
-        };
-        assert_eq!(texts(" [1.50, [2], {\"b\":1,\"a\":2}] "), ["1.50", "[2]", "{\"b\":1,\"a\":2}"]);
-        assert_eq!((texts("{\"a\":1}"), texts("[]"), texts("")), (vec!["{\"a\":1}".to_owned()], vec![], vec![]));
-        assert_eq!(texts("\u{feff}[1, 2]\r\n"), ["1", "2"], "as an editor saves it");
-        assert!(of("[1").is_err() && of("x").is_err());
-        assert_eq!(messages("text/plain", &Bytes::from("[1]")).expect("any"), ["[1]"]);
-    }
 
     #[test]
     fn numbers_in_other_notations_are_refused() {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::Frame;
-use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Start, SubscribeRequest};
+use graven_net::server::{ErrorCode, Failure, FeedItem, Start, SubscribeRequest};
 use graven_net::wall_clock::since_epoch;
 use graven_node::handle::{Admitted, ClientFeed, OwnFeed, ReadPosition, StreamFeed, json_element};
 use graven_protocol::positions::ReadSource;
@@ -27,8 +27,8 @@ use crate::body::{Body, BodyError, ChunkSource, empty, full};
 use crate::errors::HttpError;
 use crate::events::LiveEvents;
 use crate::events::{self, EVENTS};
+use crate::read::each_record;
 use crate::read::positions::Position;
-use crate::read::{READ_BYTES, each_record};
 use crate::request::query::Query;
 use crate::topics::{Naming, check_not_grown, check_not_topic};
 
@@ -370,21 +370,21 @@ impl Reader {
     }
 
     /// Answers a long poll. If the text read so far ends in the middle of a UTF-8 character, waits
-    /// briefly for the remaining bytes.
+    /// briefly for the remaining bytes. A large append takes several polls.
     async fn wait(&self, info: &StreamInfo, from: u64, cursor: Option<u64>) -> Result<Response<Body>, HttpError> {
         let mut feed = self.open(from, None).await?;
         let mut until = Instant::now() + LONG_POLL_MAX;
         let mut messages = Messages::new(Kind::of(info), from);
         let mut has_closed = false;
         let live = Arc::clone(&self.live);
-        let is_incomplete = |messages: &Messages| {
-            let can_wait = messages.kind == Kind::Text && messages.bytes.len() < WAITING_BYTES_MAX;
-            messages.next == from || can_wait && is_split(&messages.bytes)
+        let is_incomplete = |messages: &Messages, feed: &ClientFeed| {
+            let has_rest = feed.has_pieces() || (messages.kind == Kind::Text && is_split(&messages.bytes));
+            messages.next == from || (has_rest && messages.bytes.len() < WAITING_BYTES_MAX)
         };
 
-        while !has_closed && is_incomplete(&messages) {
+        while !has_closed && is_incomplete(&messages, &feed) {
             let item = tokio::select! {
-                item = timeout_at(until, feed.next(READ_BYTES)) => item,
+                item = timeout_at(until, feed.next_piece(messages.next)) => item,
                 // The node is stopping. The caller polls again, here or at another node.
                 () = live.stopped() => break,
             };
@@ -449,7 +449,7 @@ impl Rest {
 
     async fn next(&mut self) -> Result<Bytes, Failure> {
         while self.messages.bytes.is_empty() && !self.is_read() {
-            match self.feed.next(READ_BYTES).await {
+            match self.feed.next_piece(self.messages.next).await {
                 FeedItem::Frames(mut frames) => {
                     // Drop the frames at or after `until`. The response's headers already name
                     // `until` as the next offset, so the client will ask for those messages in its

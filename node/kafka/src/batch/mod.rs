@@ -8,7 +8,7 @@ pub(crate) mod inflate;
 
 use std::ops::{Range, RangeInclusive};
 
-use bytes::BufMut as _;
+use bytes::{BufMut as _, Bytes};
 use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
 use graven_protocol::group_header::Fence;
 use graven_protocol::record_fields::RecordFields;
@@ -51,23 +51,23 @@ const META_HEADER: &[u8] = b"graven.meta";
 
 /// A producer's batch with a valid header and checksum.
 #[derive(Debug)]
-pub(crate) struct RecordBatch<'a> {
+pub(crate) struct RecordBatch {
     pub(crate) codec: i16,
     base_timestamp: i64,
     pub(crate) producer: Option<Producer>,
     pub(crate) is_transactional: bool,
     count: i32,
-    records: &'a [u8],
+    records: Bytes,
 }
 
-impl<'a> RecordBatch<'a> {
+impl RecordBatch {
     /// Parses one partition's data in a produce request, which must be exactly one batch.
-    pub(crate) fn parse(bytes: &'a [u8]) -> Result<RecordBatch<'a>, Error> {
+    pub(crate) fn parse(bytes: &Bytes) -> Result<RecordBatch, Error> {
         let too_short = || Code::InvalidRecord.because("the records are shorter than the header of a batch");
         RecordBatch::read(bytes).map_err(|_| too_short())?
     }
 
-    fn read(bytes: &'a [u8]) -> Decoded<Result<RecordBatch<'a>, Error>> {
+    fn read(bytes: &Bytes) -> Decoded<Result<RecordBatch, Error>> {
         let invalid = |why| Ok(Err(Code::InvalidRecord.because(why)));
         let mut from = Reader::new(bytes);
         let _offset = from.i64()?;
@@ -111,25 +111,32 @@ impl<'a> RecordBatch<'a> {
         if is_transactional && producer.is_none() {
             return invalid("the batch is in a transaction, but has no producer");
         }
-        Ok(Ok(RecordBatch { codec, base_timestamp, producer, is_transactional, count, records: from.rest() }))
+        let records = bytes.slice_ref(from.rest());
+        Ok(Ok(RecordBatch { codec, base_timestamp, producer, is_transactional, count, records }))
     }
 
-    /// Upper bound on the memory that the result of [`RecordBatch::into_append`] needs; `None` if
+    /// Upper bound on the memory that the result of [`RecordBatch::to_append`] needs; `None` if
     /// the batch is compressed.
     pub(crate) fn append_bytes(&self) -> Option<usize> {
         let growth = RECORD_GROWTH_BYTES_MAX.div_ceil(RECORD_BYTES_MIN);
         (self.codec == 0).then(|| (1 + growth) * self.records.len())
     }
 
-    /// Converts the batch into one append to `stream`.
-    pub(crate) fn into_append(
-        self,
+    /// Whether the batch is within both limits, as far as its header shows.
+    pub(crate) fn is_within(&self, records: usize, bytes: usize) -> bool {
+        self.count as usize <= records && self.records.len() <= bytes
+    }
+
+    /// Converts the batch into one append to `stream`. Decompresses at most `max_inflated_bytes`.
+    pub(crate) fn to_append(
+        &self,
         stream: &StreamInfo,
+        max_inflated_bytes: usize,
         max_record_bytes: usize,
         timestamps: &RangeInclusive<i64>,
     ) -> Result<Group, Error> {
-        let records = inflate(self.codec, self.records, INFLATED_BYTES_MAX)?;
-        let head = StreamHead { producer: self.producer, ..StreamHead::default() };
+        let records = inflate(self.codec, &self.records, max_inflated_bytes)?;
+        let head = StreamHead { producer: self.producer.clone(), ..StreamHead::default() };
         let mut meta = Vec::with_capacity(256);
         StreamHeadRef { name: &stream.name, ..head.borrowed() }.encode(&mut meta);
 
@@ -384,7 +391,7 @@ pub fn fuzz(bytes: &[u8]) {
 
 /// The metadata and payload of each record that would be stored if a producer sent `batch`.
 #[cfg(any(test, feature = "fuzzing"))]
-fn records_of(batch: &[u8]) -> Option<Vec<(bytes::Bytes, bytes::Bytes)>> {
+fn records_of(batch: &[u8]) -> Option<Vec<(Bytes, Bytes)>> {
     let stream = StreamInfo {
         name: "topic".to_owned(),
         id: 1,
@@ -396,7 +403,8 @@ fn records_of(batch: &[u8]) -> Option<Vec<(bytes::Bytes, bytes::Bytes)>> {
         source: None,
         is_dropped: false,
     };
-    let group = RecordBatch::parse(batch).ok()?.into_append(&stream, MAX_RECORD_BYTES, &(i64::MIN..=i64::MAX)).ok()?;
+    let batch = RecordBatch::parse(&Bytes::copy_from_slice(batch)).ok()?;
+    let group = batch.to_append(&stream, INFLATED_BYTES_MAX, MAX_RECORD_BYTES, &(i64::MIN..=i64::MAX)).ok()?;
     let mut records: Vec<_> = group.records().map(|record| (record.meta(), record.payload())).collect();
     let (first_meta, _) = &mut records[0];
     let (_, head_bytes) = StreamHead::decode(first_meta)?;
@@ -431,7 +439,7 @@ mod tests {
             builder.take(codec)
         };
         for codec in 1..=4 {
-            assert_eq!(RecordBatch::parse(&batch(codec)).expect("valid").codec, codec);
+            assert_eq!(RecordBatch::parse(&batch(codec).into()).expect("valid").codec, codec);
             assert!(batch(codec).len() < batch(0).len() * 2 / 5, "codec {codec}");
             assert_eq!(records_of(&batch(codec)), records_of(&batch(0)));
         }
@@ -465,7 +473,7 @@ mod tests {
             let mut changed = valid.clone();
             changed[at] = byte;
             assert!(
-                at < CRC_END || changed == valid || RecordBatch::parse(&changed).is_err(),
+                at < CRC_END || changed == valid || RecordBatch::parse(&changed.clone().into()).is_err(),
                 "byte {at} is not checked"
             );
             fuzz(&changed);

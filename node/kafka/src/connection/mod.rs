@@ -15,12 +15,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use graven_net::server::Origin;
 use graven_net::tls::{Drain, Port, PortTls, Trusted, UnixTime, Verified};
 use graven_net::{open_files, task};
-use graven_node::handle::{BudgetCharge, OwnerOnly, is_refusal};
+use graven_node::handle::{BudgetCharge, OwnerOnly, Pace, is_refusal};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -203,7 +203,7 @@ struct Secured<'a> {
 
 async fn secure<'a>(port: &KafkaPort, stream: &'a mut TcpStream, address: SocketAddr) -> io::Result<Secured<'a>> {
     if port.node.config().http.plain {
-        let link = Link { socket: Box::new(stream), buffer: BytesMut::new() };
+        let link = Link::new(Box::new(stream));
         return Ok(Secured { link, certificate: None, presented: None });
     }
 
@@ -219,7 +219,7 @@ async fn secure<'a>(port: &KafkaPort, stream: &'a mut TcpStream, address: Socket
 
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let certificate = Verified::of_chain(chain).ok().map(|verified| (verified, tls.trust_from(address.ip(), chain)));
-    let link = Link { socket: Box::new(stream), buffer: BytesMut::new() };
+    let link = Link::new(Box::new(stream));
     Ok(Secured { link, certificate, presented: Some(presented) })
 }
 
@@ -245,15 +245,22 @@ async fn log_in(link: &mut Link<'_>, login: &mut Login<'_>) -> io::Result<()> {
 struct Link<'a> {
     socket: Box<dyn Socket + 'a>,
     buffer: BytesMut,
+    pace: Pace,
 }
 
-impl Link<'_> {
+impl<'a> Link<'a> {
+    fn new(socket: Box<dyn Socket + 'a>) -> Link<'a> {
+        Link { socket, buffer: BytesMut::new(), pace: Pace::new(produce::TURN_BYTES) }
+    }
+
     /// Reads until the buffer has `len` bytes. Cancel safe.
     async fn fill(&mut self, len: usize) -> io::Result<()> {
         while self.buffer.len() < len {
             self.buffer.reserve((len - self.buffer.len()).max(READ_BYTES));
-            if self.socket.read_buf(&mut self.buffer).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+            self.pace.maybe_yield().await;
+            match self.socket.read_buf(&mut self.buffer).await? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                read => self.pace.add(read),
             }
         }
         Ok(())
@@ -365,7 +372,8 @@ impl Connection<'_> {
         self.login.check_during_pause().await?;
         let mut request = Request::parse(&frame).map_err(|_| apis::unsupported(&frame))?;
         if request.api == Api::Produce {
-            produced.push_back(produce::produce(&self.session, &mut self.writers, request).await?);
+            let pace = &mut self.link.pace;
+            produced.push_back(produce::produce(&self.session, &mut self.writers, request, &frame, pace).await?);
             return Ok(());
         }
 
@@ -393,7 +401,7 @@ impl Connection<'_> {
 
     /// Reads a request of `len` bytes. A large request is first charged to the caller's memory
     /// budget.
-    async fn receive(&mut self, len: usize) -> io::Result<(BytesMut, Option<BudgetCharge>)> {
+    async fn receive(&mut self, len: usize) -> io::Result<(Bytes, Option<BudgetCharge>)> {
         let Session { port, service, .. } = &self.session;
         let is_large = len > BUFFER_BYTES;
         let charge = if is_large { port.requests.charge(&service.caller.name, len).await } else { None };
@@ -402,7 +410,7 @@ impl Connection<'_> {
         }
 
         self.link.buffer.advance(4);
-        let frame = self.link.buffer.split_to(len);
+        let frame = self.link.buffer.split_to(len).freeze();
         if is_large {
             self.link.buffer = BytesMut::from(&self.link.buffer[..]);
         }
@@ -527,7 +535,7 @@ mod tests {
 
         let (socket, mut client) = tokio::io::duplex(1000);
         let send = async {
-            let mut link = Link { socket: Box::new(socket), buffer: BytesMut::new() };
+            let mut link = Link::new(Box::new(socket));
             link.write_vectored(&mut vectored.finish_vectored()).await
         };
         let mut received = Vec::new();

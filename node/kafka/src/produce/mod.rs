@@ -12,9 +12,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use graven_frame::Group;
 use graven_net::server::Ack;
-use graven_node::handle::{Appending, BudgetCharge, WriteError, check_json, is_json_type};
+use graven_node::handle::{Appending, BudgetCharge, Pace, WriteError, check_json, is_json_type};
 use graven_protocol::topics::PARTITIONS_MAX;
 use graven_replica::StreamOffset;
 use graven_replica::features::producers::OLDEST_BIT;
@@ -59,8 +60,8 @@ struct Stored {
 
 /// A batch with a valid header, whose records are not decoded yet.
 #[derive(Debug)]
-struct Checked<'a> {
-    batch: RecordBatch<'a>,
+struct Checked {
+    batch: RecordBatch,
     stream: Arc<Stream>,
     topic: Arc<Stream>,
     sent: Sent,
@@ -88,8 +89,14 @@ struct Unit {
 }
 
 /// Starts the appends of a produce request. When this function returns, the appends are queued, so
-/// their order is fixed.
-pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: Request<'_>) -> Decoded<Produced> {
+/// their order is fixed. `frame` is the buffer from which `request` borrows.
+pub(crate) async fn produce(
+    session: &Session,
+    writers: &mut Writers,
+    request: Request<'_>,
+    frame: &Bytes,
+    pace: &mut Pace,
+) -> Decoded<Produced> {
     let Request { mut from, to, .. } = request;
     let transaction = from.nullable_string()?;
     let acks = from.i16()?;
@@ -121,18 +128,20 @@ pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: R
         for (number, records) in partitions {
             places.push((number, produced.results.len()));
             let target = targets.as_ref().map_err(Error::clone).and_then(|targets| targets.get(name, number));
-            match target.and_then(|target| produced.check(target, records, from.version)) {
+            match target.and_then(|target| produced.check(target, &frame.slice_ref(records), from.version)) {
                 Ok(batch) => {
                     checked.push(batch);
                     produced.results.push(None);
                 }
                 Err(error) => produced.results.push(Some(Err(error))),
             }
+            pace.add(APPEND_BYTES + records.len() / CRC_SPEEDUP);
+            pace.maybe_yield().await;
         }
         produced.topics.push((name.to_owned(), places));
     }
 
-    produced.start(session, transaction, checked).await;
+    produced.start(session, transaction, checked, pace).await;
     if produced.results.iter().flatten().any(may_violate_settings) {
         Box::pin(produced.recheck_refusals(writers, &mut lookup)).await;
     }
@@ -161,10 +170,29 @@ impl Unit {
     }
 }
 
-/// Decodes a batch into an append.
-fn decode(session: &Session, batch: RecordBatch<'_>, stream: &Stream, topic: &Stream) -> Result<Group, Error> {
-    let max_record_bytes = session.port.node.config().limits.max_record_bytes;
-    let group = batch.into_append(&stream.info, max_record_bytes, &allowed_timestamps(topic.settings()))?;
+/// Decodes a batch into an append. A large batch is decoded on another thread.
+async fn decode(session: &Session, batch: RecordBatch, stream: Arc<Stream>, topic: &Stream) -> Result<Group, Error> {
+    let node = &session.port.node;
+    let max_record_bytes = node.config().limits.max_record_bytes;
+    let timestamps = allowed_timestamps(topic.settings());
+    let is_small = batch.is_within(TURN_RECORDS, TURN_BYTES);
+    let decode = move |max_inflated_bytes| {
+        let group = batch.to_append(&stream.info, max_inflated_bytes, max_record_bytes, &timestamps)?;
+        check(group, &stream)
+    };
+
+    // Only decompressing a batch shows its size.
+    if is_small {
+        match decode(TURN_BYTES) {
+            Err(Error { code: Code::MessageTooLarge, .. }) => {}
+            decoded => return decoded,
+        }
+    }
+    node.compute(INFLATED_BYTES_MAX, move || decode(INFLATED_BYTES_MAX)).await.map_err(Error::of_read)?
+}
+
+/// Checks decoded records against the type of their stream.
+fn check(group: Group, stream: &Stream) -> Result<Group, Error> {
     if is_json_type(&stream.info.attributes.content_type) {
         check_json(&group).map_err(|failure| Code::InvalidRecord.because(failure.message))?;
     }
@@ -194,7 +222,7 @@ impl Sent {
 
 impl Produced {
     /// Validates the header of the request's next batch.
-    fn check<'a>(&mut self, target: &Target, records: &'a [u8], version: i16) -> Result<Checked<'a>, Error> {
+    fn check(&mut self, target: &Target, records: &Bytes, version: i16) -> Result<Checked, Error> {
         let stream = Arc::clone(&target.partition.stream);
         let topic = target.topic.stream.borrow().clone().unwrap_or_else(|| Arc::clone(&target.partition.topic));
         if let Some(limit) = max_message_bytes(topic.settings()).filter(|limit| records.len() > *limit) {
@@ -228,7 +256,7 @@ impl Produced {
 
     /// Decodes the batches and queues them for appending. They are submitted together, unless they
     /// are large or memory is short.
-    async fn start(&mut self, session: &Session, transaction: Option<&str>, checked: Vec<Checked<'_>>) {
+    async fn start(&mut self, session: &Session, transaction: Option<&str>, checked: Vec<Checked>, pace: &mut Pace) {
         let mut unit = Unit::default();
         let transaction = transaction.filter(|_| checked.iter().any(|checked| checked.batch.is_transactional));
 
@@ -246,7 +274,9 @@ impl Produced {
                 unit.charge = session.port.appends.charge(&session.service.caller.name, bytes).await;
             }
 
-            match decode(session, batch, &stream, &topic) {
+            let decoded = decode(session, batch, stream, &topic).await;
+            pace.add(decoded.as_ref().map_or(bytes, |group| group.body().len()));
+            match decoded {
                 Ok(group) => {
                     unit.bytes += group.body().len() + APPEND_BYTES;
                     unit.groups.push(group);
@@ -254,10 +284,7 @@ impl Produced {
                 }
                 Err(error) => self.results[sent.at] = Some(Err(error)),
             }
-
-            // Yield, so that decoding a large request does not stall the other connections on this
-            // thread.
-            tokio::task::consume_budget().await;
+            pace.maybe_yield().await;
         }
         self.queue(session, transaction, unit).await;
     }
@@ -386,6 +413,12 @@ pub(crate) const DELETED_MAX: usize = PARTITIONS_MAX as usize;
 /// Size limit of the batches submitted together as one unit. This size fills one log write, and is
 /// a quarter of the bytes that a single caller may have in flight.
 const UNIT_BYTES: usize = 1 << 20;
+/// A connection reads or decodes this many bytes, or records of one batch, in a few milliseconds.
+/// Then the other connections of its thread run.
+pub(crate) const TURN_BYTES: usize = 2 << 20;
+const TURN_RECORDS: usize = 1 << 15;
+/// How many times faster a batch's checksum is verified than its records are decoded.
+const CRC_SPEEDUP: usize = 4;
 /// Memory overhead of one append, in addition to its records.
 const APPEND_BYTES: usize = 512;
 /// Minimum size of an append whose CRC is computed early, on the thread that serves the Kafka

@@ -26,6 +26,7 @@ use crate::requests::write_error::WriteError;
 use crate::service::leader::{LEADER_WAIT, Leader, RetryPolicy, at_leader};
 use crate::service::read::client_feed::ClientFeed;
 use crate::service::read::positions::{self, ReadPosition};
+use crate::service::transactions::work_bytes;
 use crate::service::{keys, operations, requests, streams, work};
 
 /// An authenticated caller's access to the node. The caller has the rights and the limits of a
@@ -118,7 +119,8 @@ impl Admitted {
                 Retry::Key { .. } => Semantics::Idempotent,
                 Retry::Never | Retry::Session { .. } => Semantics::AtMostOnce,
             };
-            match operation::decode_reply::<Transact>(&self.run_sealed(operation::seal(&request)?, semantics).await?)? {
+            let envelope = self.node.compute(work_bytes(&request.lines), move || operation::seal(&request)).await??;
+            match operation::decode_reply::<Transact>(&self.run_sealed(envelope, semantics).await?)? {
                 TransactReply::Committed(committed) | TransactReply::Repeated(committed) => Ok(committed),
                 other @ TransactReply::Cancelled => Err(Failure::unexpected(&other).into()),
             }

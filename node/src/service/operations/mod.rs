@@ -18,6 +18,7 @@ use graven_protocol::{
 
 use self::execute::{Change, Execute};
 use super::access::audit::audited;
+use super::large_work::compute;
 use crate::context::NodeContext;
 use crate::requests::refused::Refused;
 
@@ -130,7 +131,7 @@ const fn entry<O: Execute>() -> Entry {
 
 /// Executes the operation in `envelope` on this node, if the caller's role and scope allow it.
 /// Returns the encoded reply.
-pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelope: &[u8]) -> Result<Bytes, Refused> {
+pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelope: &Bytes) -> Result<Bytes, Refused> {
     let (name, body) = operation::open(envelope).ok_or_else(Failure::unknown_request)?;
     let entry = OPERATIONS.iter().find(|entry| entry.name == name).ok_or_else(Failure::unknown_request)?;
     caller.check_role(entry.role)?;
@@ -140,7 +141,11 @@ pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelo
         caller.check_unrestricted(&format!("run the operation {name}"))?;
     }
 
-    let Prepared { change, work } = (entry.prepare)(Arc::clone(context), caller.clone(), body)?;
+    let body = envelope.slice_ref(body);
+    let for_work = Arc::clone(context);
+    let by = caller.clone();
+    let Prepared { change, work } =
+        compute(context, body.len(), move || (entry.prepare)(for_work, by, &body)).await??;
     match change {
         Some(change) => audited(context, caller, change, work).await,
         None => work.await,

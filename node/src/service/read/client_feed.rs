@@ -2,17 +2,21 @@
 
 use std::sync::Arc;
 
+use graven_frame::Frame;
 use graven_net::server::{Failure, Feed, FeedItem};
 use graven_protocol::stream_sets::StreamSet;
+use graven_wal::LogReader;
 
 use super::drop_filter::DropFilter;
 use super::feeds::Source;
+use super::pieces::{PIECE_BYTES, Pieces};
 use super::subscriptions::NodeFeed;
 use super::wait::Wait;
 use crate::context::NodeContext;
 use crate::context::stream_uses::InUse;
 use crate::context::tails::{Batch, Bookmark, Encode, SourceKey, Tail, Tails};
 use crate::render::sets::Selection;
+use crate::service::large_work::Pace;
 use crate::service::streams::feed::StreamFeed;
 use crate::service::streams::set_feed::SetFeed;
 
@@ -22,6 +26,10 @@ use crate::service::streams::set_feed::SetFeed;
 pub struct ClientFeed {
     reader: Reader,
     wait: Wait,
+    /// The rest of a large item of [`ClientFeed::next_piece`].
+    pieces: Option<Pieces>,
+    pace: Pace,
+    log: LogReader,
     /// Keeps a stream or topic with a time to live from expiring.
     _in_use: Option<InUse>,
 }
@@ -86,7 +94,8 @@ impl ClientFeed {
         };
 
         let reader = Reader { own, tails: Arc::clone(&context.tails), tail: None, quiet_since: 0, filter };
-        ClientFeed { reader, wait: Wait::plain(), _in_use: in_use }
+        let log = context.storage.reader.clone();
+        ClientFeed { reader, wait: Wait::plain(), pieces: None, pace: Pace::new(PIECE_BYTES), log, _in_use: in_use }
     }
 
     /// Makes this a live read, which takes turns and ends if the node lags.
@@ -103,6 +112,43 @@ impl ClientFeed {
     /// The reader's own cursor, if it reads one stream.
     pub fn stream(&self) -> Option<&StreamFeed> {
         if let OwnFeed::Stream(feed) = &self.reader.own { Some(feed) } else { None }
+    }
+
+    /// Like [`Feed::next`], for a reader that converts each record. Large entries come in pieces,
+    /// without the records before the offset `from`, and other tasks run between the items. Cancel
+    /// safe.
+    pub async fn next_piece(&mut self, from: u64) -> FeedItem {
+        self.pace.maybe_yield().await;
+
+        let item = loop {
+            if let Some(pieces) = &mut self.pieces {
+                break pieces.next().await.map_or_else(FeedItem::End, FeedItem::Frames);
+            }
+            match self.next(PIECE_BYTES).await {
+                FeedItem::Frames(frames) if Pieces::are_needed(&frames, from) => self.cut(frames, from),
+                item => break item,
+            }
+        };
+        self.pieces.take_if(|pieces| pieces.is_empty());
+
+        if let FeedItem::Frames(frames) = &item {
+            self.pace.add(frames.iter().map(Frame::encoded_len).sum());
+        }
+        item
+    }
+
+    fn cut(&mut self, frames: Vec<Frame>, from: u64) {
+        // The tail's text would be that of the whole frames.
+        if let Some(tail) = &mut self.reader.tail {
+            tail.release();
+        }
+        let log = self.log.clone();
+        self.pieces = Some(Pieces::start(frames, from, move || log.stats().held_bytes > 0));
+    }
+
+    /// Whether the last item was a piece of an entry that has further records.
+    pub fn has_pieces(&self) -> bool {
+        self.pieces.is_some()
     }
 
     /// The last item's records from the offset `next` on, as text that all readers share. `encode`
@@ -138,7 +184,7 @@ impl Reader {
 
         match &item {
             Some(FeedItem::Frames(frames)) => {
-                self.quiet_since = frames.last().map_or(self.quiet_since, graven_frame::Frame::next_offset);
+                self.quiet_since = frames.last().map_or(self.quiet_since, Frame::next_offset);
             }
             // A batch must not span a loss, which its other readers would not be told of.
             Some(FeedItem::Trimmed { .. }) => self.tail = None,

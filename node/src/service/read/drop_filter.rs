@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind};
 use graven_net::server::{ErrorCode, Failure, FeedItem};
 use graven_protocol::streams::StreamHeadRef;
 use graven_replica::StreamOffset;
@@ -152,14 +152,20 @@ fn part_of(group: &Group, records: Range<u64>) -> Result<Group, Failure> {
     for (number, record) in (0..records.end).zip(group.records()).filter(|(number, _)| records.contains(number)) {
         let mut meta = record.borrowed_meta();
         if number > 0 && number == records.start {
-            let mut with_head = Vec::new();
-            StreamHeadRef { number: head.number + number, ..head }.encode(&mut with_head);
-            with_head.extend_from_slice(&meta);
-            meta = with_head.into();
+            meta = with_head(head, number, &meta).into();
         }
         builder.push(&meta, &record.borrowed_payload()).map_err(damaged)?;
     }
     Ok(builder.finish(GroupHeaderSpec { fence: group.header().fence, ..GroupHeaderSpec::default() }))
+}
+
+/// The metadata with which the record `number` of an append begins an append of its own. `head` is
+/// the stream header of the whole append.
+pub(super) fn with_head(head: StreamHeadRef<'_>, number: u64, meta: &[u8]) -> Vec<u8> {
+    let mut with_head = Vec::new();
+    StreamHeadRef { number: head.number + number, ..head }.encode(&mut with_head);
+    with_head.extend_from_slice(meta);
+    with_head
 }
 
 /// Consecutive appends of one entry.
@@ -183,24 +189,23 @@ impl Run {
         }
     }
 
-    /// A frame with the index, term and time of `entry`. Readers do not check the hash chain.
     fn into_frame(self, entry: &Frame) -> Frame {
-        let header = entry.header();
-        let spec = HeaderSpec {
-            kind: Kind::Records,
-            term: header.term,
-            index: header.index,
-            base_offset: self.base_offset,
-            count: self.count,
-            timestamp_ms: header.timestamp_ms,
-        };
-
-        let body = Body::from(Bytes::from(self.body));
-        let crc = body.crc();
-        Frame::seal(spec, Chain::START, body, crc)
+        frame_like(entry, self.base_offset, self.count, Body::from(Bytes::from(self.body)))
     }
 }
 
-fn damaged(cause: impl ToString) -> Failure {
+/// A frame with the index, term and time of `entry`. Readers do not check the hash chain.
+pub(super) fn frame_like(entry: &Frame, base_offset: u64, count: u32, body: Body) -> Frame {
+    let Header { term, index, timestamp_ms, .. } = *entry.header();
+    let crc = body.crc();
+    Frame::seal(
+        HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms },
+        Chain::START,
+        body,
+        crc,
+    )
+}
+
+pub(super) fn damaged(cause: impl ToString) -> Failure {
     Failure::refused(ErrorCode::Damaged, cause.to_string())
 }

@@ -6,6 +6,7 @@ pub(crate) mod feeds;
 mod history;
 pub(crate) mod lag;
 mod last_records;
+mod pieces;
 pub(crate) mod positions;
 pub(crate) mod subscriptions;
 pub(crate) mod wait;

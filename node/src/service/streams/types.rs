@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use graven_frame::Group;
 use graven_net::lock::lock;
@@ -13,25 +13,16 @@ use graven_protocol::record_fields::RecordFields;
 use graven_protocol::streams::StreamHead;
 use graven_replica::features::streams::table::{STREAMS_MAX, stream_of};
 use serde_json::value::RawValue;
-use tokio::sync::Semaphore;
 
 use crate::context::NodeContext;
-use crate::disk::calls::with_permit;
 use crate::requests::ask::{inspect, read_index};
+use crate::service::large_work::compute;
 
 /// Caches, by stream id, whether a stream's content type is JSON. Entries never go stale, because
 /// content types are immutable and stream ids are not reused.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct StreamTypes {
     holds_json: Mutex<HashMap<u64, bool>>,
-    /// Limits how many large appends are validated as JSON at once; each occupies a thread.
-    checks: Arc<Semaphore>,
-}
-
-impl Default for StreamTypes {
-    fn default() -> StreamTypes {
-        StreamTypes { holds_json: Mutex::default(), checks: Arc::new(Semaphore::new(CHECKS_MAX)) }
-    }
 }
 
 impl StreamTypes {
@@ -50,13 +41,9 @@ impl StreamTypes {
             return Ok(());
         }
 
-        let checked = if group.body().len() <= INLINE_BYTES {
-            check_json(group)
-        } else {
-            let group = group.clone();
-            with_permit(&self.checks, move || check_json(&group)).await.map_err(|_| Rejection::Again)?
-        };
-        checked.map_err(Rejection::Failed)
+        let group = group.clone();
+        let checked = compute(context, group.body().len(), move || check_json(&group)).await;
+        checked.map_err(|_| Rejection::Again)?.map_err(Rejection::Failed)
     }
 
     /// Looks up whether stream `id` has the JSON content type, and caches the answer.
@@ -140,12 +127,6 @@ pub fn json_element(payload: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(serde_json::Value::from(String::from_utf8_lossy(payload)).to_string().into_bytes())
 }
 
-/// Appends up to this size are validated as JSON on the calling thread, which takes a fraction of a
-/// millisecond.
-pub(crate) const INLINE_BYTES: usize = 64 << 10;
-/// Maximum number of large appends that are validated as JSON at once. Low, because the work is
-/// CPU-bound.
-const CHECKS_MAX: usize = 2;
 /// Maximum number of bytes of an invalid record that the error message quotes.
 const QUOTED_BYTES: usize = 40;
 

@@ -48,7 +48,7 @@ impl Outline {
                         put(&mut bytes, b'o', &[], *offset);
                     }
                 }
-                Line::Stream { .. } | Line::Revision { .. } | Line::Lock(_) => {}
+                Line::Stream { .. } | Line::Revision { .. } | Line::Lock(_) | Line::Read { .. } => {}
             }
         }
         for (topic, count) in appended {

@@ -1,0 +1,67 @@
+//! Keeps a large request from holding a thread that serves other requests too.
+//!
+//! A single long step, such as parsing a body, moves to another thread with [`compute`]. A loop
+//! whose steps are short lets other tasks run with a [`Pace`].
+
+use graven_net::server::Failure;
+
+use crate::context::NodeContext;
+use crate::disk::calls::with_permit;
+use crate::handle::NodeHandle;
+
+/// Work on this many bytes takes about a millisecond, even if they are tiny records in JSON.
+const INLINE_BYTES: usize = 64 << 10;
+
+/// Runs `work`, whose duration grows with `bytes`. Large work runs on another thread.
+///
+/// # Errors
+/// The node is stopping.
+pub(crate) async fn compute<T: Send + 'static>(
+    context: &NodeContext,
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    if bytes <= INLINE_BYTES { Ok(work()) } else { with_permit(&context.clients.computations, work).await }
+}
+
+impl NodeHandle {
+    /// Runs `work`, whose duration grows with `bytes`. Large work runs on another thread.
+    ///
+    /// # Errors
+    /// The node is stopping.
+    pub fn compute<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = Result<T, Failure>> + Send {
+        compute(&self.context, bytes, work)
+    }
+}
+
+/// Lets the other tasks of a thread run whenever a task has handled a number of bytes.
+#[derive(Debug)]
+pub struct Pace {
+    turn_bytes: usize,
+    handled_bytes: usize,
+}
+
+impl Pace {
+    /// A pace that yields after every `turn_bytes`.
+    #[must_use]
+    pub fn new(turn_bytes: usize) -> Pace {
+        Pace { turn_bytes, handled_bytes: 0 }
+    }
+
+    /// Counts handled bytes.
+    pub fn add(&mut self, bytes: usize) {
+        self.handled_bytes += bytes;
+    }
+
+    /// Yields if the task has used up its turn. Cancel safe.
+    pub async fn maybe_yield(&mut self) {
+        if self.handled_bytes >= self.turn_bytes {
+            self.handled_bytes = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+}
