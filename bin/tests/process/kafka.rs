@@ -1,5 +1,5 @@
-//! A Kafka producer whose sequence numbers wrap. The other tests of the Kafka port are in
-//! `tests/kafka`; this one needs the log's format.
+//! A Kafka producer whose sequence numbers wrap, and one with a large batch. The other tests of the
+//! Kafka port are in `tests/kafka`; these need the log's format or the node's threads.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -115,4 +115,14 @@ async fn batches_around_the_wrap_of_their_sequence_are_stored_once() {
     assert_eq!(produce(&dev, &batches), offsets, "the retries");
     assert_eq!(produce(&dev, &[(4, "early"), (3, "h")]), [Err(OUT_OF_ORDER_SEQUENCE_NUMBER), Ok(8)]);
     assert_eq!(read(&dev), "forged a b c d e f g h ");
+}
+
+#[cfg(all(feature = "all-tests", target_os = "linux"))]
+#[test]
+fn a_large_batch_is_decoded_beside_the_thread_of_the_port() {
+    let dev = Dev::start(1, &["limits.port_threads=1"]);
+    dev.run(&["stream", "create", TOPIC]).expect(0);
+    let values = "x".repeat(500_000);
+    let batches = [(0, &values[..]), (500_000, "y")];
+    crate::costs::assert_spares(&dev, "kafka", || assert_eq!(produce(&dev, &batches), [Ok(0), Ok(500_000)]));
 }

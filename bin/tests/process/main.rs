@@ -53,6 +53,8 @@ mod compaction;
 mod consumers_page;
 #[cfg(feature = "all-tests")]
 mod corruption;
+#[cfg(all(feature = "all-tests", target_os = "linux"))]
+mod costs;
 #[cfg(feature = "all-tests")]
 mod cursor;
 #[cfg(feature = "all-tests")]

@@ -8,6 +8,8 @@ mod dropped;
 mod follow;
 mod health;
 mod keys;
+#[cfg(target_os = "linux")]
+mod large;
 mod locks;
 mod monitoring;
 mod openapi;
