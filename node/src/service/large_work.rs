@@ -4,6 +4,7 @@
 //! whose steps are short lets other tasks run with a [`Pace`].
 
 use graven_net::server::Failure;
+use graven_net::task;
 
 use crate::context::NodeContext;
 use crate::disk::calls::with_permit;
@@ -61,7 +62,32 @@ impl Pace {
     pub async fn maybe_yield(&mut self) {
         if self.handled_bytes >= self.turn_bytes {
             self.handled_bytes = 0;
-            tokio::task::yield_now().await;
+            // A plain yield ends at the next poll, and hyper polls a response body again at once.
+            // Another task's yield lasts until the runtime has looked at its sockets.
+            let _ = task::spawn(tokio::task::yield_now()).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn another_poll_does_not_end_a_yield() {
+        let mut pace = Pace::new(10);
+        pace.add(9);
+        assert!(pace.maybe_yield().now_or_never().is_some());
+
+        pace.add(1);
+        let mut yielding = pin!(pace.maybe_yield());
+        for _ in 0..3 {
+            assert!(yielding.as_mut().now_or_never().is_none());
+        }
+        yielding.await;
     }
 }
