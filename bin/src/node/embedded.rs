@@ -125,7 +125,7 @@ impl<M: StateMachine> Node<M> {
 
     /// The machine, for a new call. Fails once the node is stopping or has failed.
     fn machine(&self) -> Result<&Machine<M>, NodeError> {
-        if self.0.lifecycle.phase() == Phase::Running { Ok(&self.0.machine) } else { Err(NodeError::Stopped) }
+        if self.0.lifecycle.is_running() { Ok(&self.0.machine) } else { Err(NodeError::Stopped) }
     }
 
     /// Appends a record, and returns the response of this node's state machine. Works on any node.
@@ -145,7 +145,11 @@ impl<M: StateMachine> Node<M> {
     /// # Cancel safety
     /// After the future was polled, dropping it does not cancel the record.
     pub async fn submit(&self, record: impl IntoRecord) -> Result<M::Response, NodeError> {
-        self.machine()?.submit(record.into_record()).await
+        let proposal = {
+            let (meta, payload) = record.into_record();
+            self.machine()?.submit(&meta, &payload)?
+        };
+        proposal.await
     }
 
     /// Like [`Node::submit`], for one atomic append of up to 16 MiB. The records reach the machine

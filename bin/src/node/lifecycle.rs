@@ -36,6 +36,11 @@ impl Lifecycle {
         self.phase.borrow().clone()
     }
 
+    #[inline]
+    pub(super) fn is_running(&self) -> bool {
+        matches!(*self.phase.borrow(), Phase::Running)
+    }
+
     /// Moves to the phase `next`, unless the node has failed.
     pub(super) fn enter(&self, next: Phase) {
         self.phase.send_modify(|phase| {

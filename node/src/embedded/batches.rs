@@ -4,22 +4,21 @@
 //! thread's work grows with the batches, and not with the records.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use graven_frame::{GROUP_HEADER_BYTES, GroupBuilder, MAX_GROUP_BYTES, MAX_META_BYTES, RECORD_HEADER_BYTES};
 use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::record_meta::limited_bytes;
-use graven_replica::LogOffset;
-use tokio::sync::oneshot;
 
+use super::answers::{Callers, Share};
 use super::state_machine::NodeError;
 use crate::config;
 
 /// Size up to which the records of several calls are merged into one batch. Small batches let the
 /// leader schedule clients fairly.
 const BATCH_BYTES: usize = 64 << 10;
-/// Memory overhead of each unanswered record, for its reply channel and its response.
+/// Memory overhead of each unanswered record, for its waker and its response.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 
 /// The metadata and the payload of a record.
@@ -49,6 +48,7 @@ impl ProposalLimits {
     }
 
     /// Checks the sizes of the records of one call, and returns their encoded size.
+    #[inline]
     fn measure(&self, records: &[RecordParts<'_>]) -> Result<usize, NodeError> {
         let mut bytes = 0;
         for (meta, payload) in records {
@@ -69,6 +69,7 @@ impl ProposalLimits {
 
     /// Adds `bytes` to `waiting_bytes`, or fails if the sum would exceed `queue_bytes`. Always
     /// succeeds while no other record is waiting.
+    #[inline]
     fn charge(&self, bytes: usize) -> Result<(), NodeError> {
         let before = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         if before > 0 && before + bytes > self.queue_bytes {
@@ -79,24 +80,12 @@ impl ProposalLimits {
     }
 }
 
-/// Where the result of one call goes.
+/// The callers of one batch, and the bytes that they are charged until they are answered.
 #[derive(Debug)]
-pub(super) enum Reply<R> {
-    One(oneshot::Sender<Result<R, NodeError>>),
-    /// The reply to a call with several records: the number of records, and the channel for their
-    /// responses.
-    Many(usize, oneshot::Sender<Result<Vec<R>, NodeError>>),
-}
-
-/// The callers whose records are in one batch, in order. If this value is dropped unanswered, the
-/// callers get the error that the node has stopped.
-#[derive(Debug)]
-pub(super) struct Callers<R> {
-    replies: Vec<Reply<R>>,
-    records: usize,
-    /// The offset of the batch's first record, once it is committed.
-    pub(super) first: Arc<OnceLock<LogOffset>>,
+pub(super) struct Unanswered<R> {
+    /// Precedes `callers`, so that a woken caller finds the room for its next record.
     charge: WaitingBytes,
+    pub(super) callers: Callers<R>,
 }
 
 /// One batch's share of [`ProposalLimits::waiting_bytes`]. Dropping this guard subtracts the share.
@@ -112,31 +101,15 @@ impl Drop for WaitingBytes {
     }
 }
 
-impl<R> Callers<R> {
-    pub(super) fn records(&self) -> usize {
-        self.records
-    }
-
-    /// Sends each caller its responses, taking one per record from `responses`. Responses for
-    /// callers that have stopped waiting are discarded.
-    pub(super) fn answer(self, responses: &mut impl Iterator<Item = R>) {
+impl<R> Unanswered<R> {
+    /// Releases the charge.
+    pub(super) fn into_callers(self) -> Callers<R> {
         drop(self.charge);
-        for reply in self.replies {
-            match reply {
-                Reply::One(to) => drop(responses.next().map(|response| to.send(Ok(response)))),
-                Reply::Many(count, to) => drop(to.send(Ok(responses.take(count).collect()))),
-            }
-        }
+        self.callers
     }
 
     pub(super) fn fail(self, error: &NodeError) {
-        drop(self.charge);
-        for reply in self.replies {
-            match reply {
-                Reply::One(to) => drop(to.send(Err(error.clone()))),
-                Reply::Many(_, to) => drop(to.send(Err(error.clone()))),
-            }
-        }
+        self.into_callers().fail(error);
     }
 }
 
@@ -144,24 +117,10 @@ impl<R> Callers<R> {
 #[derive(Debug)]
 pub(super) struct ProposalBatch<R> {
     pub(super) builder: GroupBuilder,
-    pub(super) callers: Callers<R>,
+    pub(super) unanswered: Unanswered<R>,
     /// Whether later calls may add records to this batch. A call with large metadata gets its own
     /// batch, so that other calls do not fail if the leader refuses that metadata.
     is_shared: bool,
-}
-
-/// The place of a call's first record in its batch.
-#[derive(Debug)]
-pub(super) struct Place {
-    first: Arc<OnceLock<LogOffset>>,
-    position: u64,
-}
-
-impl Place {
-    /// The record's offset, once it is committed.
-    pub(super) fn offset(&self) -> Option<LogOffset> {
-        self.first.get().map(|first| *first + self.position)
-    }
 }
 
 /// The batches that have not been sent yet, oldest first. The newest one takes further records.
@@ -181,7 +140,8 @@ impl<R> Batches<R> {
     }
 
     /// Adds the records of one call, all to the same batch. After an error nothing was added.
-    pub(super) fn push(&mut self, records: &[RecordParts<'_>], reply: Reply<R>) -> Result<Place, NodeError> {
+    #[inline]
+    pub(super) fn push(&mut self, records: &[RecordParts<'_>]) -> Result<Share<R>, NodeError> {
         let bytes = self.limits.measure(records)?;
         let charged = bytes + records.len() * RECORD_OVERHEAD_BYTES;
         self.limits.charge(charged)?;
@@ -193,8 +153,8 @@ impl<R> Batches<R> {
         }
 
         let newest = self.queue.len() - 1;
-        let ProposalBatch { builder, callers, .. } = &mut self.queue[newest];
-        callers.charge.bytes += charged;
+        let ProposalBatch { builder, unanswered, .. } = &mut self.queue[newest];
+        unanswered.charge.bytes += charged;
         for (meta, payload) in records {
             if let Err(cause) = builder.push(meta, payload) {
                 // Only oversized metadata can fail here. A call with such metadata has a batch of
@@ -203,18 +163,14 @@ impl<R> Batches<R> {
                 return Err(Failure::refused(ErrorCode::TooLarge, cause.to_string()).into());
             }
         }
-
-        let place = Place { first: Arc::clone(&callers.first), position: callers.records as u64 };
-        callers.replies.push(reply);
-        callers.records += records.len();
-        Ok(place)
+        Ok(unanswered.callers.join(records.len()))
     }
 
     fn begin_batch(&mut self, bytes: usize, is_shared: bool) {
         let charge = WaitingBytes { bytes: 0, of: Arc::clone(&self.limits.waiting_bytes) };
-        let callers = Callers { replies: Vec::new(), records: 0, first: Arc::default(), charge };
+        let unanswered = Unanswered { charge, callers: Callers::new() };
         let builder = GroupBuilder::with_capacity(GROUP_HEADER_BYTES + bytes);
-        self.queue.push_back(ProposalBatch { builder, callers, is_shared });
+        self.queue.push_back(ProposalBatch { builder, unanswered, is_shared });
     }
 
     /// Removes the oldest batches, at most `max` of them.
@@ -225,28 +181,27 @@ impl<R> Batches<R> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::*;
+    use futures_util::FutureExt as _;
 
-    type Answered = oneshot::Receiver<Result<u8, NodeError>>;
+    use super::*;
 
     pub(in crate::embedded) fn limits(queue_bytes: usize) -> ProposalLimits {
         ProposalLimits { max_record_bytes: 1 << 20, queue_bytes, waiting_bytes: Arc::default() }
     }
 
-    fn push(batches: &mut Batches<u8>, meta_bytes: usize, payload_bytes: usize) -> Result<Answered, NodeError> {
-        let (reply, answered) = oneshot::channel();
-        batches.push(&[(&vec![0; meta_bytes], &vec![0; payload_bytes])], Reply::One(reply)).map(|_| answered)
+    fn push(batches: &mut Batches<u8>, meta_bytes: usize, payload_bytes: usize) -> Result<Share<u8>, NodeError> {
+        batches.push(&[(&vec![0; meta_bytes], &vec![0; payload_bytes])])
     }
 
     #[test]
     fn bytes_count_until_their_callers_are_answered() {
         let mut batches = Batches::new(limits(100_000));
-        let mut large = push(&mut batches, 0, 200_000).expect("anything fits while nothing waits");
+        let large = push(&mut batches, 0, 200_000).expect("anything fits while nothing waits");
         let taken = batches.take(1).remove(0);
         assert_eq!(push(&mut batches, 0, 1).err(), Some(NodeError::Busy));
 
-        taken.callers.answer(&mut [7].into_iter());
-        assert_eq!(large.try_recv(), Ok(Ok(7)));
+        taken.unanswered.into_callers().answer(&mut [7].into_iter());
+        assert_eq!(large.responses().now_or_never(), Some(Ok(vec![7])));
         let empty_records = std::iter::from_fn(|| push(&mut batches, 0, 0).ok()).take(10_000).count();
         assert_eq!(empty_records, 100_000 / (RECORD_OVERHEAD_BYTES + RECORD_HEADER_BYTES));
     }

@@ -3,10 +3,11 @@
 //!
 //! Records that the program proposes at the same time are gathered into batches (module `batches`).
 //! A batch goes to the protocol thread (`proposals`), or through a session to any leader
-//! (`submitter`). Its callers wait (`waiting`) until the machine's thread has applied it (`apply`).
-//! That thread also saves the state (`saving`), in snapshot files (`machine_snapshots`) or in the
-//! machine's own store (`store`).
+//! (`submitter`). It waits (`waiting`) until the machine's thread has applied it (`apply`), and its
+//! callers share one answer (`answers`). That thread also saves the state (`saving`), in snapshot
+//! files (`machine_snapshots`) or in the machine's own store (`store`).
 
+mod answers;
 mod apply;
 mod batches;
 mod copies;
@@ -34,12 +35,12 @@ use graven_net::server::{Caller, ErrorCode, Failure, Role};
 use graven_replica::LogOffset;
 use tokio::sync::{mpsc, oneshot, watch};
 
+pub use self::answers::Proposal;
 use self::apply::Channels;
 use self::batches::ProposalLimits;
 pub use self::counters::Counters;
 pub use self::local_stream::LocalStream;
 use self::machine_context::MachineContext;
-pub use self::proposals::Proposal;
 use self::proposals::Proposer;
 use self::state_machine::Command;
 pub use self::state_machine::{ApplyError, NodeError, Offset, StateMachine, WriteSnapshot};
@@ -104,9 +105,10 @@ impl<M: StateMachine> Machine<M> {
         self.proposer.propose(meta, payload)
     }
 
-    /// Appends a record through any leader, and returns this machine's response.
-    pub async fn submit(&self, record: (Bytes, Bytes)) -> Result<M::Response, NodeError> {
-        self.submitter.submit(record).await
+    /// Like [`Machine::propose`], but through any leader.
+    #[inline]
+    pub fn submit(&self, meta: &[u8], payload: &[u8]) -> Result<Proposal<M::Response>, NodeError> {
+        self.submitter.submit(meta, payload)
     }
 
     /// Like [`Machine::submit`], for one atomic append of several records.

@@ -1,46 +1,20 @@
 //! Proposals, which only the leader takes: they go straight to its protocol thread.
 
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll};
 
 use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::lock::lock;
 use graven_replica::append::sessions::Placed;
 use graven_replica::{LogOffset, Rejection};
+use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
 
-use super::batches::{Batches, Place, ProposalBatch, ProposalLimits, Reply};
-use super::state_machine::{NodeError, Offset};
+use super::answers::Proposal;
+use super::batches::{Batches, ProposalBatch, ProposalLimits};
+use super::state_machine::NodeError;
 use super::waiting::Waiting;
 use crate::requests::input::{Input, PendingAppend};
 use crate::requests::refused::client_error;
-
-/// A proposed record. Awaiting this value returns the state machine's response.
-///
-/// Dropping the proposal does not cancel it.
-#[derive(Debug)]
-pub struct Proposal<R> {
-    place: Place,
-    responded: oneshot::Receiver<Result<R, NodeError>>,
-}
-
-impl<R> Proposal<R> {
-    /// The record's offset, once committed.
-    #[must_use]
-    pub fn offset(&self) -> Option<Offset> {
-        self.place.offset().map(|offset| offset.0)
-    }
-}
-
-impl<R> Future for Proposal<R> {
-    type Output = Result<R, NodeError>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.responded).poll(cx).map(|received| received.unwrap_or(Err(NodeError::Stopped)))
-    }
-}
 
 /// Gathers proposals until the protocol thread collects them.
 pub(super) struct Proposer<R> {
@@ -67,7 +41,6 @@ impl<R: Send + 'static> Proposer<R> {
     }
 
     pub(super) fn propose(&self, meta: &[u8], payload: &[u8]) -> Result<Proposal<R>, NodeError> {
-        let (reply, responded) = oneshot::channel();
         let mut batches = self.shared.batches();
         let room = batches.is_empty().then(|| self.inputs.try_reserve()).transpose();
         let room = room.map_err(|error| match error {
@@ -75,7 +48,7 @@ impl<R: Send + 'static> Proposer<R> {
             TrySendError::Closed(()) => NodeError::Stopped,
         })?;
 
-        let place = batches.push(&[(meta, payload)], Reply::One(reply))?;
+        let share = batches.push(&[(meta, payload)])?;
         drop(batches);
 
         if let Some(room) = room {
@@ -88,7 +61,7 @@ impl<R: Send + 'static> Proposer<R> {
                 drop(Collector(Some(Arc::clone(&self.shared))));
             }
         }
-        Ok(Proposal { place, responded })
+        Ok(Proposal(share))
     }
 }
 
@@ -114,13 +87,13 @@ impl<R> Drop for Collector<R> {
 }
 
 fn append_of<R: Send + 'static>(batch: ProposalBatch<R>, waiting: Arc<Waiting<R>>) -> (Group, PendingAppend) {
-    let ProposalBatch { mut builder, callers, .. } = batch;
+    let ProposalBatch { mut builder, unanswered, .. } = batch;
     // This callback adds the callers to `waiting`. The protocol thread runs it before publishing
     // the commit, so the state machine's thread finds the callers when it applies their records.
     let on_answer = move |answer: Result<Placed, Rejection>| match answer {
         // A proposal names no stream, so `first` is a log offset.
-        Ok(placed) => waiting.insert_committed(LogOffset(placed.first), callers),
-        Err(rejection) => callers.fail(&client_error(rejection).into()),
+        Ok(placed) => waiting.insert_committed(LogOffset(placed.first), unanswered),
+        Err(rejection) => unanswered.fail(&client_error(rejection).into()),
     };
     (builder.finish(GroupHeaderSpec::default()), PendingAppend::local(Box::new(on_answer)))
 }

@@ -19,10 +19,11 @@ use graven_net::task;
 use graven_protocol::reason::Reason;
 use graven_protocol::window::{Fate, Window};
 use graven_replica::LogOffset;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::batches::{Batches, ProposalBatch, ProposalLimits, RecordParts, Reply};
+use super::answers::{Proposal, Share};
+use super::batches::{Batches, ProposalBatch, ProposalLimits, RecordParts};
 use super::state_machine::NodeError;
 use super::waiting::{AppendId, Waiting};
 use crate::requests::write_error::WriteError;
@@ -72,11 +73,9 @@ impl<R: Send + 'static> Submitter<R> {
         Submitter(queue)
     }
 
-    pub(super) async fn submit(&self, (meta, payload): (Bytes, Bytes)) -> Result<R, NodeError> {
-        let (reply, responded) = oneshot::channel();
-        self.push(&[(&meta, &payload)], Reply::One(reply))?;
-        drop((meta, payload));
-        responded.await.unwrap_or(Err(NodeError::Stopped))
+    #[inline]
+    pub(super) fn submit(&self, meta: &[u8], payload: &[u8]) -> Result<Proposal<R>, NodeError> {
+        self.push(&[(meta, payload)]).map(Proposal)
     }
 
     pub(super) async fn submit_batch(&self, records: Vec<(Bytes, Bytes)>) -> Result<Vec<R>, NodeError> {
@@ -84,24 +83,24 @@ impl<R: Send + 'static> Submitter<R> {
             return Ok(Vec::new());
         }
 
-        let (reply, responded) = oneshot::channel();
         let parts: Vec<RecordParts<'_>> = records.iter().map(|(meta, payload)| (&meta[..], &payload[..])).collect();
-        self.push(&parts, Reply::Many(records.len(), reply))?;
+        let share = self.push(&parts)?;
         drop(records);
-        responded.await.unwrap_or(Err(NodeError::Stopped))
+        share.responses().await
     }
 
-    fn push(&self, records: &[RecordParts<'_>], reply: Reply<R>) -> Result<(), NodeError> {
+    #[inline]
+    fn push(&self, records: &[RecordParts<'_>]) -> Result<Share<R>, NodeError> {
         let mut guard = self.0.batches();
         let batches = guard.as_mut().ok_or(NodeError::Stopped)?;
         let was_empty = batches.is_empty();
-        batches.push(records, reply)?;
+        let share = batches.push(records)?;
         drop(guard);
 
         if was_empty {
             self.0.filled.notify_one();
         }
-        Ok(())
+        Ok(share)
     }
 }
 
@@ -142,7 +141,7 @@ impl<R> Sender<R> {
     fn refuse_queued(&self, failure: Failure) {
         let error = Failure { outcome: Outcome::Refused, ..failure }.into();
         for batch in self.queue.take(usize::MAX) {
-            batch.callers.fail(&error);
+            batch.unanswered.fail(&error);
         }
     }
 }
@@ -209,9 +208,9 @@ impl<'a, R> Session<'a, R> {
         // Yield first, so that other tasks that are ready to run can add their records to the
         // batch.
         tokio::task::yield_now().await;
-        for ProposalBatch { mut builder, callers, .. } in self.sender.queue.take(self.window.room()) {
+        for ProposalBatch { mut builder, unanswered, .. } in self.sender.queue.take(self.window.room()) {
             let id = AppendId { session: self.window.session(), sequence: self.window.next_sequence() };
-            self.sender.waiting.insert_sent(id, callers);
+            self.sender.waiting.insert_sent(id, unanswered);
             self.window.push(id, |spec| builder.finish(spec));
         }
         self.send().await;

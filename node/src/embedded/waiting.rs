@@ -11,7 +11,7 @@ use graven_frame::Frame;
 use graven_net::lock::lock;
 use graven_replica::LogOffset;
 
-use super::batches::Callers;
+use super::batches::Unanswered;
 use super::state_machine::NodeError;
 
 /// Identifies an append that is sent through a session.
@@ -29,8 +29,8 @@ pub(super) struct Waiting<R>(Mutex<Table<R>>);
 struct Table<R> {
     /// The first offset that the machine has not applied; `None` once the machine has stopped.
     next: Option<LogOffset>,
-    by_offset: BTreeMap<LogOffset, Callers<R>>,
-    by_id: BTreeMap<AppendId, Callers<R>>,
+    by_offset: BTreeMap<LogOffset, Unanswered<R>>,
+    by_id: BTreeMap<AppendId, Unanswered<R>>,
 }
 
 impl<R> Waiting<R> {
@@ -44,15 +44,15 @@ impl<R> Waiting<R> {
 
     /// Adds a committed batch whose first record has the offset `first`. The state machine must not
     /// have applied the batch yet.
-    pub(super) fn insert_committed(&self, first: LogOffset, callers: Callers<R>) {
-        self.table().insert_committed(first, callers);
+    pub(super) fn insert_committed(&self, first: LogOffset, batch: Unanswered<R>) {
+        self.table().insert_committed(first, batch);
     }
 
     /// Adds a batch that is about to be sent to the leader as the append `id`.
-    pub(super) fn insert_sent(&self, id: AppendId, callers: Callers<R>) {
+    pub(super) fn insert_sent(&self, id: AppendId, batch: Unanswered<R>) {
         let mut table = self.table();
         if table.next.is_some() {
-            table.by_id.insert(id, callers);
+            table.by_id.insert(id, batch);
         }
     }
 
@@ -60,16 +60,16 @@ impl<R> Waiting<R> {
     /// offset `first`.
     pub(super) fn on_committed(&self, id: AppendId, first: LogOffset) {
         let mut table = self.table();
-        if let Some(callers) = table.by_id.remove(&id) {
-            table.insert_committed(first, callers);
+        if let Some(batch) = table.by_id.remove(&id) {
+            table.insert_committed(first, batch);
         }
     }
 
     /// Fails the append `id`, unless the machine has applied it.
     pub(super) fn fail(&self, id: AppendId, error: &NodeError) {
-        let callers = self.table().by_id.remove(&id);
-        if let Some(callers) = callers {
-            callers.fail(error);
+        let batch = self.table().by_id.remove(&id);
+        if let Some(batch) = batch {
+            batch.fail(error);
         }
     }
 
@@ -79,10 +79,10 @@ impl<R> Waiting<R> {
         let applied = self.table().remove_applied(frame);
 
         let mut offset = LogOffset(frame.next_offset()) - responses.len() as u64;
-        for (first, callers) in applied {
+        for (first, batch) in applied {
             responses.by_ref().take((first - offset) as usize).for_each(drop);
-            offset = first + callers.records() as u64;
-            callers.answer(&mut responses);
+            offset = first + batch.callers.records() as u64;
+            batch.into_callers().answer(&mut responses);
         }
     }
 
@@ -90,8 +90,8 @@ impl<R> Waiting<R> {
     /// earlier records: this node will not apply those records, so it has no responses for them.
     pub(super) fn on_restored(&self, next: LogOffset) {
         let skipped = self.table().advance(next);
-        for callers in skipped.into_values() {
-            callers.fail(&NodeError::Skipped);
+        for batch in skipped.into_values() {
+            batch.fail(&NodeError::Skipped);
         }
     }
 
@@ -102,22 +102,22 @@ impl<R> Waiting<R> {
 }
 
 impl<R> Table<R> {
-    fn insert_committed(&mut self, first: LogOffset, callers: Callers<R>) {
-        let _ = callers.first.set(first);
+    fn insert_committed(&mut self, first: LogOffset, batch: Unanswered<R>) {
+        batch.callers.on_committed(first);
         match self.next {
-            Some(next) if first < next => callers.fail(&NodeError::Skipped),
-            Some(_) => drop(self.by_offset.insert(first, callers)),
+            Some(next) if first < next => batch.fail(&NodeError::Skipped),
+            Some(_) => drop(self.by_offset.insert(first, batch)),
             None => {}
         }
     }
 
-    fn remove_applied(&mut self, frame: &Frame) -> BTreeMap<LogOffset, Callers<R>> {
+    fn remove_applied(&mut self, frame: &Frame) -> BTreeMap<LogOffset, Unanswered<R>> {
         if !self.by_id.is_empty() {
             let mut first = LogOffset(frame.header().base_offset);
             for (header, _) in frame.group_starts().flatten() {
                 let id = header.session.zip(header.sequence).map(|(session, sequence)| AppendId { session, sequence });
-                if let Some(callers) = id.and_then(|id| self.by_id.remove(&id)) {
-                    self.insert_committed(first, callers);
+                if let Some(batch) = id.and_then(|id| self.by_id.remove(&id)) {
+                    self.insert_committed(first, batch);
                 }
                 first += u64::from(header.count);
             }
@@ -127,7 +127,7 @@ impl<R> Table<R> {
 
     /// Advances the applied offset to `next`. Removes and returns the batches that begin before
     /// `next`.
-    fn advance(&mut self, next: LogOffset) -> BTreeMap<LogOffset, Callers<R>> {
+    fn advance(&mut self, next: LogOffset) -> BTreeMap<LogOffset, Unanswered<R>> {
         self.next = self.next.map(|before| before.max(next));
         let later = self.by_offset.split_off(&next);
         std::mem::replace(&mut self.by_offset, later)

@@ -204,7 +204,7 @@ async fn check_expiry(cluster: &Mutex<Cluster>, submitter: &Submitter<Bytes>) {
     cluster.lock().unwrap().sessions.void(Index::ZERO);
 
     let payload = Bytes::from("late");
-    let Err(NodeError::Failed(failure)) = submitter.submit((Bytes::new(), payload.clone())).await else { panic!() };
+    let Err(NodeError::Failed(failure)) = submitter.submit(b"", &payload).unwrap().await else { panic!() };
     assert_eq!((failure.code, failure.outcome), (ErrorCode::SessionExpired, Outcome::Unknown));
     assert!(submit_all(cluster, submitter).await.iter().all(|(_, result)| result.is_ok()));
     assert_eq!(cluster.lock().unwrap().offsets_of(&payload), [LogOffset::ZERO; 0]);
@@ -249,7 +249,7 @@ mod slow {
     async fn a_silent_leader_ends_in_a_timeout() {
         let (_, submitter) = start(1, Faults::Silence);
         let began = Instant::now();
-        let result = submitter.submit((Bytes::new(), Bytes::new())).await;
+        let result = submitter.submit(b"", b"").unwrap().await;
         assert_eq!((result, began.elapsed().as_secs()), (Err(timed_out().into()), TIMEOUT.as_secs()));
     }
 }
