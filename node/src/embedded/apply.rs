@@ -65,7 +65,6 @@ struct MachineThread<'a, M: StateMachine> {
     /// The log's last index when this thread started.
     last_at_start: Index,
     queries: BTreeMap<LogOffset, Vec<Query<M>>>,
-    copier: Copier,
     out: Vec<M::Response>,
     /// How many more batches are followed by a check of [`StateMachine::applied`].
     checks_left: u32,
@@ -172,7 +171,6 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             next,
             last_at_start: Index(context.log.view.borrow().last_index),
             queries: BTreeMap::new(),
-            copier: Copier::default(),
             out: Vec::new(),
             checks_left: CHECKED_BATCHES,
             saving,
@@ -246,13 +244,13 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
 
     fn apply(&mut self, frame: &Frame) -> Result<(), MachineError> {
         let timestamp = frame.header().timestamp_ms;
+        let mut copier = Copier::new(frame);
         let mut batch = Vec::with_capacity(frame.header().count as usize);
         for record in frame.records() {
             let (offset, record) = record?;
             if LogOffset(offset) >= self.next {
-                let meta = self.copier.copy(&record.borrowed_meta());
-                let payload = self.copier.copy(&record.borrowed_payload());
-                batch.push(Record { offset, timestamp, meta, payload });
+                let (meta, payload) = record.ranges();
+                batch.push(Record { offset, timestamp, meta: copier.copy(meta), payload: copier.copy(payload) });
             }
         }
 

@@ -1,36 +1,56 @@
 //! Copies of records for the state machine, which may keep them.
 //!
-//! A slice of the frame would keep its whole segment on the disk. An allocation for each record
-//! doubles the cost of applying small ones, so a few of them share a buffer.
+//! A slice of the frame would keep its whole segment on the disk. A copy of each record would cost
+//! more than all else in applying a small one. So neighbours are copied together, and share a buffer.
 
-use bytes::{Bytes, BytesMut};
+use std::ops::Range;
+
+use bytes::Bytes;
+use graven_frame::{Frame, RECORD_HEADER_BYTES};
 
 /// The number of records of one size that share a buffer.
-const SHARERS: usize = 16;
+const SHARERS: usize = 32;
 /// The most memory that a kept record holds, unless it is larger itself.
 const BUFFER_BYTES_MAX: usize = 2048;
 
-#[derive(Default)]
+/// Copies parts of one frame's body, in ascending order.
 pub(super) struct Copier {
-    /// The unused end of the current buffer.
-    room: BytesMut,
+    body: Bytes,
+    /// A copy of the body's bytes at the positions `copied`.
+    buffer: Bytes,
+    copied: Range<usize>,
 }
 
 impl Copier {
+    pub(super) fn new(frame: &Frame) -> Copier {
+        Copier::of_body(frame.body().concat())
+    }
+
+    fn of_body(body: Bytes) -> Copier {
+        Copier { body, buffer: Bytes::new(), copied: 0..0 }
+    }
+
     #[inline]
-    pub(super) fn copy(&mut self, bytes: &[u8]) -> Bytes {
-        if bytes.is_empty() {
-            return Bytes::new();
+    pub(super) fn copy(&mut self, part: Range<usize>) -> Bytes {
+        if part.is_empty() {
+            Bytes::new()
+        } else if part.end <= self.copied.end {
+            self.buffer.slice(part.start - self.copied.start..part.end - self.copied.start)
+        } else {
+            self.copy_with_neighbours(part)
         }
-        if bytes.len() > BUFFER_BYTES_MAX / 4 {
-            return Bytes::copy_from_slice(bytes);
+    }
+
+    fn copy_with_neighbours(&mut self, part: Range<usize>) -> Bytes {
+        let bytes = (SHARERS * (RECORD_HEADER_BYTES + part.len())).min(BUFFER_BYTES_MAX);
+        let end = (part.start + bytes).min(self.body.len());
+        if end - part.start < 2 * part.len() {
+            return Bytes::copy_from_slice(&self.body[part]);
         }
 
-        if self.room.capacity() < bytes.len() {
-            self.room = BytesMut::with_capacity((SHARERS * bytes.len()).min(BUFFER_BYTES_MAX));
-        }
-        self.room.extend_from_slice(bytes);
-        self.room.split().freeze()
+        self.copied = part.start..end;
+        self.buffer = Bytes::copy_from_slice(&self.body[part.start..end]);
+        self.buffer.slice(..part.len())
     }
 }
 
@@ -40,16 +60,22 @@ mod tests {
 
     #[test]
     fn a_kept_copy_holds_a_bounded_buffer() {
-        let mut copier = Copier::default();
-        let copies = Vec::from_iter((1..1000).map(|len| copier.copy(&vec![len as u8; len])));
+        let parts = Vec::from_iter((0..3000).chain((0..3000).rev()).map(|len| vec![len as u8; len]));
+        let mut copier = Copier::of_body(parts.concat().into());
+        let mut at = 0;
+        let mut copies = Vec::new();
+        for part in &parts {
+            copies.push(copier.copy(at..at + part.len()));
+            at += part.len();
+        }
         drop(copier);
 
         // The last owner of a buffer can reclaim all of it.
-        for (len, copy) in (1..).zip(copies) {
-            assert_eq!(copy, vec![len as u8; len]);
+        for (part, copy) in parts.iter().zip(copies) {
+            assert_eq!(copy, part);
             if let Ok(mut buffer) = copy.try_into_mut() {
                 buffer.clear();
-                assert!(!buffer.try_reclaim(BUFFER_BYTES_MAX + 1));
+                assert!(!buffer.try_reclaim(BUFFER_BYTES_MAX.max(part.len()) + 1));
             }
         }
     }

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::ops::Range;
 use std::sync::OnceLock;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -102,6 +103,13 @@ impl<'a> RecordRef<'a> {
     #[must_use]
     pub fn payload(&self) -> Bytes {
         self.body.slice_at(self.at.place, self.at.payload..self.at.end)
+    }
+
+    /// The positions of the metadata and the payload in the body that holds the record.
+    #[inline]
+    #[must_use]
+    pub fn ranges(&self) -> (Range<usize>, Range<usize>) {
+        (self.at.meta..self.at.payload, self.at.payload..self.at.end)
     }
 
     /// Length of the metadata; cheaper than `meta().len()`.
