@@ -128,11 +128,14 @@ pub(super) struct ProposalBatch<R> {
 pub(super) struct Batches<R> {
     queue: VecDeque<ProposalBatch<R>>,
     limits: ProposalLimits,
+    /// The size of the newest batch. The next one begins with that capacity, so that its
+    /// records are seldom copied again.
+    last_bytes: usize,
 }
 
 impl<R> Batches<R> {
     pub(super) fn new(limits: ProposalLimits) -> Batches<R> {
-        Batches { queue: VecDeque::new(), limits }
+        Batches { queue: VecDeque::new(), limits, last_bytes: 0 }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -163,13 +166,14 @@ impl<R> Batches<R> {
                 return Err(Failure::refused(ErrorCode::TooLarge, cause.to_string()).into());
             }
         }
+        self.last_bytes = builder.len_bytes();
         Ok(unanswered.callers.join(records.len()))
     }
 
     fn begin_batch(&mut self, bytes: usize, is_shared: bool) {
         let charge = WaitingBytes { bytes: 0, of: Arc::clone(&self.limits.waiting_bytes) };
         let unanswered = Unanswered { charge, callers: Callers::new() };
-        let builder = GroupBuilder::with_capacity(GROUP_HEADER_BYTES + bytes);
+        let builder = GroupBuilder::with_capacity(self.last_bytes.min(BATCH_BYTES).max(GROUP_HEADER_BYTES + bytes));
         self.queue.push_back(ProposalBatch { builder, unanswered, is_shared });
     }
 

@@ -425,6 +425,7 @@ impl GroupBuilder {
     /// # Errors
     /// If the payload or the metadata is too large, or if adding the record would make the batch
     /// too large.
+    #[inline]
     pub fn push(&mut self, meta: &[u8], payload: &[u8]) -> Result<(), RecordError> {
         if payload.len() > MAX_RECORD_BYTES {
             return Err(RecordError::PayloadTooLarge { size: payload.len(), limit: MAX_RECORD_BYTES });
@@ -442,16 +443,19 @@ impl GroupBuilder {
             self.buffer.put_bytes(0, GROUP_HEADER_BYTES);
         }
         // The casts are safe: both lengths were checked against limits far below `u32::MAX`.
-        self.buffer.put_u32_le(payload.len() as u32);
-        self.buffer.put_u32_le(meta.len() as u32);
-        self.buffer.put_slice(meta);
-        self.buffer.put_slice(payload);
+        let lengths = [payload.len() as u32, meta.len() as u32].map(u32::to_le_bytes);
+        self.buffer.extend_from_slice(lengths.as_flattened());
+        if !meta.is_empty() {
+            self.buffer.extend_from_slice(meta);
+        }
+        self.buffer.extend_from_slice(payload);
         self.count += 1;
         self.has_large_meta |= meta.len() > MAX_META_BYTES;
         Ok(())
     }
 
     /// Encoded size of the records added so far, including all headers.
+    #[inline]
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.buffer.len().max(GROUP_HEADER_BYTES)
