@@ -13,6 +13,7 @@
 //! log is opened. To catch later damage, each lookup checks the points that it has found against
 //! checksums in memory.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -25,6 +26,9 @@ use crate::format::{Footer, OPENING_BYTES, POINT_BYTES, POINT_SPACING, Point};
 use crate::reader::view::{Source, View, read_error};
 use crate::types::{LogBase, TermRun};
 
+/// The number of newest entries whose positions are kept, so that a live reader needs no search.
+const NEWEST_MAX: usize = 64;
+
 /// The sparse index of one segment. The index omits entries that were overwritten.
 pub(crate) struct SegmentIndex {
     pub(crate) view: Arc<View>,
@@ -34,6 +38,8 @@ pub(crate) struct SegmentIndex {
     /// Index of the segment's last entry; meaningless if the segment has no entries.
     pub(crate) last: u64,
     pub(crate) points: Points,
+    /// The file positions of the entries up to `last`, at most [`NEWEST_MAX`].
+    newest: VecDeque<u64>,
     pub(crate) runs: Vec<TermRun>,
     pub(crate) memberships: Vec<u64>,
     /// Whether the segment has a reset record, which discards all earlier entries of the log.
@@ -48,6 +54,7 @@ impl SegmentIndex {
             opened_at,
             last: 0,
             points: Points::default(),
+            newest: VecDeque::new(),
             runs: Vec::new(),
             memberships: Vec::new(),
             reset: false,
@@ -66,16 +73,23 @@ impl SegmentIndex {
         let last = self.last;
         let points = match &self.points {
             Points::Resident(points) => points,
-            Points::InFile(points) => return Some(Lookup { view, last, point: FoundPoint::InFile(*points) }),
+            Points::InFile(points) => return Some(Lookup::new(view, last, FoundPoint::InFile(*points))),
         };
         let after = points.partition_point(|point| key(point) <= at_most);
         let found = FoundPoint::Known(points[after.checked_sub(1)?], points.get(after).copied());
-        Some(Lookup { view, last, point: found })
+        Some(Lookup::new(view, last, found))
+    }
+
+    /// The file position of entry `index`, if it is one of the newest.
+    fn position_of(&self, index: u64) -> Option<u64> {
+        let later = usize::try_from(self.last.checked_sub(index)?).ok()?;
+        self.newest.iter().nth_back(later).copied()
     }
 
     /// Drops the segment's sparse index from memory. Call this after the footer was written; `at`
     /// is the file position of the footer's copy of the index.
     pub(crate) fn leave_points_in_file(&mut self, at: u64) {
+        self.newest = VecDeque::new();
         if let Points::Resident(points) = &self.points
             && let Some(stored) = PointsInFile::new(at, points, self.last)
         {
@@ -91,6 +105,7 @@ impl SegmentIndex {
             // others could fail, and without them a scan would return overwritten entries.
             points.retain(|point| point.index < from);
         }
+        self.newest.clear();
         self.runs.retain(|run| run.first_index < from);
         self.memberships.retain(|index| *index < from);
         self.last = self.last.min(from - 1);
@@ -108,6 +123,11 @@ impl SegmentIndex {
         if header.kind == Kind::Membership {
             self.memberships.push(header.index);
         }
+
+        if self.newest.len() == NEWEST_MAX {
+            self.newest.pop_front();
+        }
+        self.newest.push_back(position);
         self.last = header.index;
     }
 }
@@ -275,6 +295,8 @@ pub(crate) struct Lookup {
     /// Log index of the last entry of the segment that the lookup selected.
     pub(crate) last: u64,
     point: FoundPoint,
+    /// See [`Located::wanted_at`].
+    wanted_at: Option<u64>,
 }
 
 enum FoundPoint {
@@ -285,6 +307,10 @@ enum FoundPoint {
 }
 
 impl Lookup {
+    fn new(view: Arc<View>, last: u64, point: FoundPoint) -> Lookup {
+        Lookup { view, last, point, wanted_at: None }
+    }
+
     pub(crate) fn segment(&self) -> u64 {
         self.view.id
     }
@@ -304,7 +330,7 @@ impl Lookup {
     /// # Errors
     /// If the segment cannot be read, or its footer was damaged after it was verified.
     pub(crate) fn resolve(self, key: impl Fn(&Point) -> u64, at_most: u64) -> Result<Located, ReadError> {
-        let Lookup { view, last, point } = self;
+        let Lookup { view, last, point, wanted_at } = self;
         let id = view.id;
         let first_index = point.first_index();
         let opened = Source::open(view);
@@ -312,7 +338,7 @@ impl Lookup {
             let until = next.map_or(last + 1, |next| next.index);
             let end = next.map_or(source.written, |next| next.position);
             let source = source.ahead_to(end);
-            Located { source, position: point.position, index: point.index, until, next, point }
+            Located { source, position: point.position, index: point.index, until, next, point, wanted_at }
         };
 
         let points = match point {
@@ -375,6 +401,8 @@ pub(crate) struct Located {
     pub(crate) next: Option<Point>,
     /// The point of the sparse index at which the search for the wanted entry began.
     pub(crate) point: Point,
+    /// The file position of the wanted entry, if it is known without a search.
+    pub(crate) wanted_at: Option<u64>,
 }
 
 impl Located {
@@ -442,7 +470,8 @@ impl LogIndex {
     /// Looks up entry `index` in the sparse index. Does not wait for the disk, but the later
     /// [`Lookup::resolve`] may wait.
     pub(crate) fn locate(&self, index: u64) -> Option<Lookup> {
-        self.look_up(|point| point.index, index).filter(|lookup| index <= lookup.last)
+        let lookup = self.look_up(|point| point.index, index).filter(|lookup| index <= lookup.last)?;
+        Some(Lookup { wanted_at: self.segments.last()?.position_of(index), ..lookup })
     }
 
     /// Looks up the last index point for which `key` returns a value of `at_most` or less. `key`

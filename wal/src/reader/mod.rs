@@ -562,8 +562,11 @@ fn located_in(lookup: Lookup, wanted: u64) -> Result<Located, ReadError> {
     lookup.resolve(|point| point.index, wanted)
 }
 
-/// Advances the start of a scan towards entry `wanted` by interpolation search.
+/// Advances the start of a scan to entry `wanted`, or towards it by interpolation search.
 fn nearer(mut located: Located, wanted: u64) -> Located {
+    if let Some(position) = located.wanted_at {
+        return Located { position, index: wanted, ..located };
+    }
     approach(&mut located, wanted, |header| header.index, |point| point.index);
     located
 }
