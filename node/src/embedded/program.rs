@@ -2,8 +2,9 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
 
 use tokio::runtime::Handle;
 
@@ -13,26 +14,31 @@ use tokio::runtime::Handle;
 /// state machine may call `blocking_write`, `blocking_send`, or `block_on` of any runtime.
 pub(super) fn block_on<T>(runtime: &Handle, future: impl Future<Output = T>) -> T {
     let _entered = runtime.enter();
-    let (wake, woken) = sync_channel(1);
-    let waker = Waker::from(Arc::new(Wakeup(wake)));
+    let wakeup = Arc::new(Wakeup { is_due: AtomicBool::new(false), thread: std::thread::current() });
+    let waker = Waker::from(Arc::clone(&wakeup));
 
     let mut future = std::pin::pin!(future);
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return output;
         }
-        // Cannot fail, because `waker` holds the sender.
-        let _ = woken.recv();
+        while !wakeup.is_due.swap(false, Ordering::Acquire) {
+            std::thread::park();
+        }
     }
 }
 
-/// Wakes through a channel. With `Thread::unpark`, a machine that blocks could consume the wakeup.
-struct Wakeup(SyncSender<()>);
+/// Wakes the thread without holding a lock, on which it would at once sleep again.
+struct Wakeup {
+    /// Keeps the wakeup even if a machine that blocks has consumed the thread's `unpark`.
+    is_due: AtomicBool,
+    thread: Thread,
+}
 
 impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
-        // If the channel is full, a wakeup is pending already.
-        let _ = self.0.try_send(());
+        self.is_due.store(true, Ordering::Release);
+        self.thread.unpark();
     }
 }
 
