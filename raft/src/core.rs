@@ -61,6 +61,8 @@ pub struct Core {
     /// Replication progress of each follower; empty on a node that does not lead.
     pub(crate) progress: Vec<Progress>,
     pub(crate) next_request: u64,
+    /// See [`Core::set_commit_delay`].
+    pub(crate) commit_delay_us: u64,
     /// Bytes of entries that this node appended as a leader.
     pub(crate) appended_bytes: u64,
     pub(crate) heartbeat_due: Tick,
@@ -132,6 +134,7 @@ impl Core {
             ballot: None,
             progress: Vec::new(),
             next_request: 1,
+            commit_delay_us: crate::replicate::COMMIT_DELAY_US,
             appended_bytes: 0,
             heartbeat_due: now,
             round: 0,

@@ -32,7 +32,7 @@ impl Core {
             config: _, outputs: _, reported: _,
             // Expired after each jump of the clock.
             now: _, election_due: _, heartbeat_due: _,
-            rng: _, next_request: _, appended_bytes: _,
+            rng: _, next_request: _, appended_bytes: _, commit_delay_us: _,
             disk: _, space: _, handicap: _, round_trips_us: _, reads: _,
         } = self;
         let hasher = &mut DefaultHasher::new();

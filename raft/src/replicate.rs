@@ -20,7 +20,7 @@ const FULL_STREAM_RETRY_US: u64 = 2_000;
 ///
 /// The delay is long enough that a client that appends in a request-reply loop causes no extra
 /// messages. It is short enough that status queries do not show followers lagging.
-const COMMIT_DELAY_US: u64 = 5_000;
+pub(crate) const COMMIT_DELAY_US: u64 = 5_000;
 
 impl Core {
     /// Reports that the driver has handled the [`Output::Append`] with this `request` and `epoch`.
@@ -113,6 +113,12 @@ impl Core {
         }
     }
 
+    /// Changes how long a leader waits for an append that can carry a new commit index to a follower
+    /// without [readers](Core::report_readers). The default is 5 ms.
+    pub fn set_commit_delay(&mut self, delay_us: u64) {
+        self.commit_delay_us = delay_us;
+    }
+
     /// Offers the checkpoint that ends with `base` to a follower that needs deleted entries
     /// ([`Output::SnapshotNeeded`]).
     ///
@@ -199,8 +205,8 @@ impl Core {
     }
 
     /// Sends a follower the new commit index, unless an append is about to deliver that index. The
-    /// message goes out immediately if clients are reading at the follower, and otherwise after
-    /// [`COMMIT_DELAY_US`]. Unlike an empty append, this message needs no reply and no disk write.
+    /// message goes out immediately if clients are reading at the follower, and otherwise after a
+    /// delay. Unlike an empty append, this message needs no reply and no disk write.
     pub(crate) fn maybe_send_commit(&mut self, at: usize) {
         let now = self.now;
         let follower = &mut self.progress[at];
@@ -212,7 +218,7 @@ impl Core {
         }
 
         if now >= follower.read_until {
-            let due = *follower.commit_due.get_or_insert(now.after(COMMIT_DELAY_US));
+            let due = *follower.commit_due.get_or_insert(now.after(self.commit_delay_us));
             if now < due {
                 return;
             }

@@ -1,8 +1,8 @@
 //! What a node knows about its live readers as a whole: whether there are any, and whether they
 //! would be better served by another node.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -13,11 +13,21 @@ pub(crate) struct Readers {
     /// Everything on this node that waits for new commits. While the count is above zero, the
     /// leader sends this node each commit at once. Otherwise a commit travels with the next entry.
     pub(crate) waiting: Headcount,
+    /// See [`Readers::count_program`].
+    program: OnceLock<Counted>,
     /// The result of the last lag check. Only readers that can move hold a receiver.
     pub(crate) lag: watch::Sender<LagCheck>,
     /// Whether committed entries are still waiting for this node's disk. It is set before their
     /// appends are acknowledged.
     pub(crate) has_unsynced_commits: AtomicBool,
+}
+
+impl Readers {
+    /// Counts the embedding program as waiting from now on, because it waits for its state machine.
+    /// The machine alone does not count.
+    pub(crate) fn count_program(&self) {
+        self.program.get_or_init(|| self.waiting.enter());
+    }
 }
 
 /// A count of readers.

@@ -155,6 +155,7 @@ impl<M: StateMachine> Machine<M> {
 
     /// Watches the first offset that the machine has not applied yet.
     pub fn applied(&self) -> watch::Receiver<Offset> {
+        self.context.log.readers.count_program();
         let mut applied = self.applied.clone();
         applied.mark_unchanged();
         applied

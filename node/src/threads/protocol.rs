@@ -110,6 +110,7 @@ struct Protocol {
     last_job_done: u64,
     /// When the peers' state was last published for `graven status`.
     looked: Option<Instant>,
+    readers_reported: Option<Instant>,
     closing: Option<Closing>,
 }
 
@@ -155,6 +156,7 @@ impl Protocol {
             last_job: 0,
             last_job_done: 0,
             looked: None,
+            readers_reported: None,
             closing: None,
         }
     }
@@ -361,6 +363,7 @@ impl Protocol {
     /// publishes its new state.
     fn turn_end(&mut self) {
         let now = self.now();
+        self.maybe_report_readers(now);
         self.publish_peers();
         self.replica.flush(now);
         self.carry_out_effects(now);

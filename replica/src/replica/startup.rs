@@ -38,6 +38,10 @@ use crate::replicate::send_entries::EntrySender;
 use crate::space::account::Account;
 use crate::space::reserve::ReserveBudget;
 
+/// With a timer that counts milliseconds, a follower's state machine hears of a commit at most 2 ms
+/// late.
+const MACHINE_COMMIT_DELAY_US: u64 = 1_000;
+
 impl Replica {
     /// Restores a replica from `restored` and `frames`. `frames` are all entries after the
     /// checkpoint in order, or the whole log if there is no checkpoint.
@@ -91,7 +95,11 @@ impl Replica {
         // An embedded state machine replays the log from its first entry, so none of the log's
         // entries counts as applied yet.
         let applied = if config.state_machine { restored.base.index } else { commit };
-        let core = core_of(&config, restored, &log, &members, applied, now);
+        let mut core = core_of(&config, restored, &log, &members, applied, now);
+        if config.state_machine {
+            core.set_commit_delay(MACHINE_COMMIT_DELAY_US);
+        }
+
         let mut replica = Replica {
             sessions,
             tables,

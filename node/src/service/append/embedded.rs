@@ -86,6 +86,7 @@ impl LeaderLink for OwnAppends {
                 Err(failure) => return std::future::ready(Err(failure.into())).boxed(),
             };
 
+            node.context.log.readers.count_program();
             let (reply, appending) = UnitReply::new(1, None);
             node.forwarder.queue(&node.context, leader, caller, vec![group], Numbering::None, reply).await;
             let result = appending.map(|mut results| results.pop().unwrap_or_else(|| Err(unanswered().into())));

@@ -61,7 +61,7 @@ struct Log {
     reader: RecordReader,
     damage_reports: DamageReports,
     disk_reads: DiskReads,
-    _waiting: Counted,
+    waiting: Option<Counted>,
 }
 
 #[derive(Debug)]
@@ -224,7 +224,7 @@ impl NodeFeed {
             space: Arc::clone(&storage.space),
             damage_reports: damage_reports.clone(),
             disk_reads: disk_reads.clone(),
-            _waiting: log.readers.waiting.enter(),
+            waiting: Some(log.readers.waiting.enter()),
         };
         NodeFeed::of_log(source, log.view.clone(), from, until)
     }
@@ -248,6 +248,7 @@ impl NodeFeed {
     pub(crate) fn of_machine(log: &ReplicatedLog, storage: &Storage, from: LogOffset) -> NodeFeed {
         let mut feed = NodeFeed { includes_trimmed: true, ..NodeFeed::new(log, storage, from, None) };
         feed.log.reader = RecordReader::without_archive(storage.reader.clone());
+        feed.log.waiting = None;
         feed
     }
 
@@ -434,7 +435,6 @@ mod tests {
     use graven_wal::{Identity, Options, Wal};
 
     use super::*;
-    use crate::context::readers::Headcount;
     use crate::disk::calls::READS_MAX;
 
     const RECORDS: u64 = 400;
@@ -483,7 +483,7 @@ mod tests {
             reader: RecordReader::without_archive(wal.reader()),
             damage_reports: DamageReports::new().0,
             disk_reads: DiskReads::default(),
-            _waiting: Headcount::default().enter(),
+            waiting: None,
         };
         (disk, wal, log, watch::channel(view).0)
     }

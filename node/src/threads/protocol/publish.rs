@@ -9,7 +9,7 @@ use graven_raft::{NodeId, Role};
 use graven_replica::features::snapshots::table::SnapshotCatalogue;
 use graven_replica::features::streams::table::DroppedRecords;
 use graven_replica::membership::Members;
-use graven_replica::{LogOffset, Replica, View};
+use graven_replica::{LogOffset, Now, Replica, View};
 use tokio::sync::watch;
 
 use super::Protocol;
@@ -190,19 +190,23 @@ impl Protocol {
         publisher.members.send_replace(members);
     }
 
-    /// Every [`PUBLISH_EVERY`], publishes the state of the peers. Also tells the leader if this
-    /// node is serving subscribers or other readers, so that the leader sends commits without
-    /// delay.
+    /// Tells the leader if this node is serving subscribers or other readers, so that the leader
+    /// sends commits without delay.
+    pub(super) fn maybe_report_readers(&mut self, now: Now) {
+        let has_readers = self.channels.publisher.readers.waiting.count() > 0;
+        if has_readers && self.readers_reported.is_none_or(|at| at.elapsed() >= PUBLISH_EVERY) {
+            self.readers_reported = Some(Instant::now());
+            self.replica.report_readers(now);
+        }
+    }
+
+    /// Every [`PUBLISH_EVERY`], publishes the state of the peers.
     pub(super) fn publish_peers(&mut self) {
         if self.looked.is_some_and(|at| at.elapsed() < PUBLISH_EVERY) {
             return;
         }
         self.looked = Some(Instant::now());
         let now = self.now();
-
-        if self.channels.publisher.readers.waiting.count() > 0 {
-            self.replica.report_readers(now);
-        }
 
         self.space.publish(&self.replica);
         self.peer_watch.sample(&mut self.replica, &self.plane, now.tick);
