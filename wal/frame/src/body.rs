@@ -45,6 +45,7 @@ impl Body {
     }
 
     /// The underlying buffers in order. No buffer is empty.
+    #[inline]
     #[must_use]
     pub fn chunks(&self) -> &[Bytes] {
         match &self.chunks {
@@ -87,7 +88,7 @@ impl Body {
 
     /// Like [`Body::slice`], but starts searching at the chunk that `place` points to. The range
     /// must not begin before that chunk.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn slice_at(&self, place: Place, range: Range<usize>) -> Bytes {
         match self.chunks().get(place.chunk) {
             Some(chunk) if range.end <= place.start + chunk.len() => {

@@ -303,7 +303,8 @@ impl<'a> Records<'a> {
         (self.fence, self.in_group == 1)
     }
 
-    #[inline]
+    // Inlined, because returning the result by copy would take longer than computing it.
+    #[inline(always)]
     fn step(&mut self) -> Result<Option<(u64, RecordRef<'a>)>, FrameError> {
         let Frame { header, body, .. } = self.frame;
         loop {
@@ -320,27 +321,36 @@ impl<'a> Records<'a> {
                 self.cursor = None;
             }
 
-            if self.at >= self.frame.groups_len() {
-                return if self.offset == header.next_offset() || self.frame.header.kind != Kind::Records {
-                    Ok(None)
-                } else {
-                    Err(FrameError::Malformed { what: "fewer records than the header says", at: self.at })
-                };
+            if !self.begin_group()? {
+                return Ok(None);
             }
-
-            let group = decode_group_header(body, &mut self.place, self.at)?;
-            self.cursor = Some(RecordCursor::new(self.place, self.at, &group));
-            self.fence = group.fence;
-            self.in_group = 0;
-            self.at += group.len as usize;
         }
+    }
+
+    /// Moves to the first record of the next append call. Returns whether there is one.
+    fn begin_group(&mut self) -> Result<bool, FrameError> {
+        let Frame { header, body, .. } = self.frame;
+        if self.at >= self.frame.groups_len() {
+            return if self.offset == header.next_offset() || header.kind != Kind::Records {
+                Ok(false)
+            } else {
+                Err(FrameError::Malformed { what: "fewer records than the header says", at: self.at })
+            };
+        }
+
+        let group = decode_group_header(body, &mut self.place, self.at)?;
+        self.cursor = Some(RecordCursor::new(self.place, self.at, &group));
+        self.fence = group.fence;
+        self.in_group = 0;
+        self.at += group.len as usize;
+        Ok(true)
     }
 }
 
 impl<'a> Iterator for Records<'a> {
     type Item = Result<(u64, RecordRef<'a>), FrameError>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         let step = self.step();
         if step.is_err() {
