@@ -26,7 +26,7 @@ pub use self::delivery::{Delivery, Position};
 pub use self::health::ConsumerState;
 pub use self::items::{CursorMarks, ItemCursor};
 use self::keeper::{Commit, Keeper};
-use self::progress::{Progress, Shared};
+use self::progress::{Earlier, Progress, Shared};
 use self::reading::Reading;
 use self::source::{Kind, Source, as_loss};
 use self::turns::Turns;
@@ -345,22 +345,18 @@ impl Consumer {
 
     /// Takes the next record, if it has arrived and the consumer has not failed. Drops
     /// `self.reading` if the lock was lost.
-    #[inline]
+    #[inline(always)]
     fn try_deliver(&mut self, earlier: Earlier) -> Option<Delivery> {
         let reading = self.reading.as_mut()?;
-        reading.try_fill(&self.source);
+        let delivery = reading.take(&self.source);
 
         // Check the tenure and record the delivery in one update. Otherwise the keeper could begin
         // the next tenure in between, at a position before this record.
         let is_current = !reading.has_expired()
             && self.shared.update(|progress| {
                 let is_current = progress.tenure == reading.tenure && progress.failure.is_none();
-                if let Some(delivery) = reading.peek().filter(|_| is_current) {
-                    if earlier == Earlier::AreDone {
-                        progress.mark_done();
-                    }
-                    progress.pass(delivery.passed.0, delivery.passed.1);
-                    progress.last = Some(delivery.position().0);
+                if is_current && let Some(delivery) = &delivery {
+                    progress.deliver(delivery, earlier);
                 }
                 is_current
             });
@@ -369,7 +365,7 @@ impl Consumer {
             self.reading = None;
             return None;
         }
-        reading.take()
+        delivery
     }
 
     /// Skips the next item if it only reports progress, and returns whether it did. A node sends
@@ -455,13 +451,6 @@ impl Consumer {
         }
         first.into()
     }
-}
-
-/// What a delivery means for the earlier ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Earlier {
-    AreDone,
-    Stay,
 }
 
 fn usage(message: &str) -> Failure {

@@ -9,6 +9,7 @@ use graven_protocol::Failure;
 use graven_protocol::positions::RecordId;
 use tokio::sync::{Notify, watch};
 
+use super::Delivery;
 use super::reading::Reading;
 use crate::client::cursors::store::Offsets;
 
@@ -48,6 +49,13 @@ struct Partition {
     stored: u64,
 }
 
+/// What a delivery means for the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Earlier {
+    AreDone,
+    Stay,
+}
+
 impl Shared {
     /// Changes the progress without waking anybody.
     #[inline]
@@ -80,6 +88,25 @@ impl Shared {
 }
 
 impl Progress {
+    #[inline]
+    pub(super) fn deliver(&mut self, delivery: &Delivery, earlier: Earlier) {
+        let (number, next) = delivery.passed;
+        self.last = Some(delivery.position().0);
+
+        if earlier == Earlier::AreDone {
+            // The usual case, in which the same partition is undone before and after.
+            if self.undone == [number]
+                && let partition = &mut self.partitions[number as usize]
+                && next > partition.delivered.max(partition.stored)
+            {
+                partition.done = std::mem::replace(&mut partition.delivered, next);
+                return;
+            }
+            self.mark_done();
+        }
+        self.pass(number, next);
+    }
+
     /// Notes that all records of a partition before the offset `next` are delivered or skipped.
     #[inline]
     pub(super) fn pass(&mut self, number: u32, next: u64) {

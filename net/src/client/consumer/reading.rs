@@ -42,14 +42,12 @@ impl Reading {
         self.lease_end.as_ref().is_some_and(|end| *end.borrow() <= since_boot())
     }
 
-    /// The next record, if it is decoded already.
+    /// Takes the next record, if it has arrived and no other item comes before it.
     #[inline]
-    pub(super) fn peek(&self) -> Option<&Delivery> {
-        self.decoded.front()
-    }
-
-    #[inline]
-    pub(super) fn take(&mut self) -> Option<Delivery> {
+    pub(super) fn take(&mut self, source: &Source) -> Option<Delivery> {
+        if self.decoded.is_empty() {
+            self.try_fill(source);
+        }
         self.decoded.pop_front()
     }
 
@@ -57,23 +55,20 @@ impl Reading {
         self.subscription
     }
 
-    /// Decodes the next records, if they have arrived and no other item comes before them.
-    #[inline]
-    pub(super) fn try_fill(&mut self, source: &Source) {
-        if self.decoded.is_empty() {
-            match self.peeked.take().or_else(|| self.subscription.try_next()) {
-                Some(Ok(Item::Records(records))) => self.decode(records, source),
-                other => self.peeked = other,
-            }
+    #[cold]
+    fn try_fill(&mut self, source: &Source) {
+        match self.peeked.take().or_else(|| self.subscription.try_next()) {
+            Some(Ok(Item::Records(records))) => self.decode(records, source),
+            other => self.peeked = other,
         }
     }
 
-    /// Takes the item at which [`Reading::try_fill`] has stopped, if it only reports progress.
+    /// Takes the item at which [`Reading::take`] has stopped, if it only reports progress.
     pub(super) fn take_heartbeat(&mut self) -> Option<Item> {
         self.peeked.take_if(|item| matches!(item, Ok(Item::Progress { .. } | Item::CaughtUp { .. })))?.ok()
     }
 
-    /// Waits for the next item. Call it only after [`Reading::try_fill`] has found no record.
+    /// Waits for the next item. Call it only after [`Reading::take`] has found no record.
     pub(super) async fn next_item(&mut self) -> Option<Result<Item, StreamError>> {
         match self.peeked.take() {
             Some(item) => Some(item),

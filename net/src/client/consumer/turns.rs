@@ -10,22 +10,23 @@ const TURN_EVERY: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(super) struct Turns {
-    last: Duration,
+    due: Duration,
 }
 
 impl Turns {
     pub(super) fn new() -> Turns {
-        Turns { last: coarse_now() }
+        Turns { due: coarse_now() + TURN_EVERY }
     }
 
     /// The time since the last turn, if another one is due.
     #[inline]
     pub(super) fn overdue(&self) -> Option<Duration> {
-        Some(coarse_now().saturating_sub(self.last)).filter(|elapsed| *elapsed >= TURN_EVERY)
+        let now = coarse_now();
+        (now >= self.due).then(|| now - self.due + TURN_EVERY)
     }
 
     pub(super) fn on_turn(&mut self) {
-        self.last = coarse_now();
+        *self = Turns::new();
     }
 }
 
