@@ -31,7 +31,9 @@ from figures import Failed, Figures, show, table
 from peers import Peers
 
 ROUNDS = 5
-LOADS = [Load(in_flight, size) for in_flight, size in product((1, 64, 1024), (64, 256))]
+IN_FLIGHT = (1, 64, 1024)
+SIZES = (64, 256)
+LOADS = [Load(in_flight, size) for in_flight, size in product(IN_FLIGHT, SIZES)]
 CLUSTERS: list[type[Cluster]] = [Embedded, Daemons, Ultima, ServedUltima, Aeron]
 PEER_NAMES = {"ultima": "ultima_cluster", "aeron": "Aeron Cluster"}
 OWN_VARIANTS = {
@@ -111,19 +113,24 @@ def cells(figures: Figures, own: Variant, load: Load) -> list[str]:
     def rivals(system: str, figure: str) -> list[str]:
         return [name_of(Variant(own.place, system, mode), load, figure) for mode in IDLE_MODES]
 
-    rate, p50, p99, cpu = (name_of(own, load, figure) for figure in ("rate", "p50_us", "p99_us", "cpu_us"))
+    rate, cpu = (name_of(own, load, figure) for figure in ("rate", "cpu_us"))
     ratios = [lowest([figures.quotient(rate, rival) for rival in rivals(system, "rate")]) for system in PEER_NAMES]
     ratios.append(lowest([figures.quotient(rival, cpu) for system in PEER_NAMES for rival in rivals(system, "cpu_us")]))
-    return [*(show(figures.median(name)) for name in (rate, p50, p99, cpu)), *(show(ratio, 2) for ratio in ratios)]
+    return [show(figures.median(rate)), *(show(ratio, 2) for ratio in ratios)]
+
+
+def row(figures: Figures, what: str, in_flight: int) -> list[str]:
+    """Each cell has a figure for each size."""
+    by_size = [cells(figures, OWN_VARIANTS[what], Load(in_flight, size)) for size in SIZES]
+    rates, *ratios = (" / ".join(figure) for figure in zip(*by_size, strict=True))
+    # Other tables have the rates of the lighter loads.
+    return [what, f"{in_flight:,}", rates if in_flight == IN_FLIGHT[-1] else "", *ratios]
 
 
 def render(figures: Figures) -> str:
-    rows = [
-        [what, f"{load.in_flight:,}, {load.size}", *cells(figures, own, load)]
-        for (what, own), load in product(OWN_VARIANTS.items(), LOADS)
-    ]
-    head = ["", "in flight, bytes", "records/s", "p50, us", "p99, us", "processor, us"]
-    head += [*(f"rate to {name}" for name in PEER_NAMES.values()), "peers' processor time to graven's"]
+    rows = [row(figures, what, in_flight) for what, in_flight in product(OWN_VARIANTS, IN_FLIGHT)]
+    head = ["", "in flight", "records/s", *(f"rate to {name}" for name in PEER_NAMES.values())]
+    head.append("peers' processor time to graven's")
 
     syncs = [f"{show(figures.median(f'{system} syncs'), 2)} for {PEER_NAMES.get(system, system)}" for system in PROVEN]
     return f"{table(head, rows)}\nWith one record in flight, the syncs for each answer were {', '.join(syncs)}.\n"
