@@ -6,7 +6,7 @@
 //!
 //! A turn must stay far shorter than a heartbeat interval. So it leaves inputs to the next turn
 //! after a few milliseconds ([`turn_timer`]), and work that grows with a table goes to another
-//! thread ([`background`]). `docs/decisions/replication.md` lists the inputs.
+//! thread ([`background`]). `docs/decisions/replication.md` has the method.
 
 mod background;
 mod channels;
