@@ -113,8 +113,8 @@ impl Core {
         }
     }
 
-    /// Changes how long a leader waits for an append that can carry a new commit index to a follower
-    /// without [readers](Core::report_readers). The default is 5 ms.
+    /// Changes how long a leader waits for an append that can carry a new commit index to a
+    /// follower without [readers](Core::report_readers). The default is 5 ms.
     pub fn set_commit_delay(&mut self, delay_us: u64) {
         self.commit_delay_us = delay_us;
     }

@@ -1,7 +1,8 @@
 //! Copies of records for the state machine, which may keep them.
 //!
 //! A slice of the frame would keep its whole segment on the disk. A copy of each record would cost
-//! more than all else in applying a small one. So neighbours are copied together, and share a buffer.
+//! more than all else in applying a small one. So neighbours are copied together, and share a
+//! buffer.
 
 use std::ops::Range;
 
