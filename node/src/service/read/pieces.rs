@@ -12,7 +12,7 @@ use graven_net::task;
 use graven_protocol::streams::{StreamHeadRef, is_of_stream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::drop_filter::{damaged, frame_like, with_head};
 
@@ -23,8 +23,10 @@ const WHOLE_RECORDS_MAX: u64 = (PIECE_BYTES / RECORD_HEADER_BYTES) as u64;
 const WHOLE_BYTES_MAX: usize = 1 << 20;
 /// The number of records that are skipped in about half a millisecond.
 const SKIPPED_AT_ONCE: u64 = 1 << 16;
-/// How long a reader that asks for no piece may keep a deleted segment on the disk.
+/// How long a reader that asks for no piece may keep the entry in memory.
 const STALL_MAX: Duration = Duration::from_secs(30);
+/// How long a slow reader of one entry may keep a deleted segment on the disk.
+const HOLD_MAX: Duration = Duration::from_secs(60);
 
 type Piece = Result<Vec<Frame>, Failure>;
 
@@ -52,7 +54,7 @@ impl Pieces {
     pub(super) fn start(frames: Vec<Frame>, from: u64, holds_deleted: impl Fn() -> bool + Send + 'static) -> Pieces {
         let end = end_of(&frames);
         let (requests, received) = mpsc::channel(1);
-        let cutter = Cutter { requests: received, holds_deleted: Box::new(holds_deleted) };
+        let cutter = Cutter { requests: received, began: Instant::now(), holds_deleted: Box::new(holds_deleted) };
         task::spawn(cutter.run(frames, from));
         Pieces { requests, requested: None, next: from, end }
     }
@@ -68,7 +70,7 @@ impl Pieces {
         let piece = requested.await;
         self.requested = None;
 
-        let stalled = |_| Failure::refused(ErrorCode::Unavailable, "the reader has stalled while files were deleted");
+        let stalled = |_| Failure::refused(ErrorCode::Unavailable, "the reader is too slow for a large append");
         let frames = piece.map_err(stalled)??;
         self.next = frames.last().map_or(self.end, Frame::next_offset);
         Ok(frames)
@@ -86,6 +88,7 @@ fn end_of(frames: &[Frame]) -> u64 {
 
 struct Cutter {
     requests: mpsc::Receiver<oneshot::Sender<Piece>>,
+    began: Instant,
     holds_deleted: Box<dyn Fn() -> bool + Send>,
 }
 
@@ -129,15 +132,12 @@ impl Cutter {
         reply.send(Ok(piece.frames)).ok()
     }
 
-    /// `None` if the reader is gone, or has stalled while it may keep a deleted segment open.
+    /// `None` if the reader is gone, has stalled, or is slow while it may keep a deleted segment.
     async fn next_request(&mut self) -> Option<oneshot::Sender<Piece>> {
-        loop {
-            match timeout(STALL_MAX, self.requests.recv()).await {
-                Ok(request) => return request,
-                Err(_) if (self.holds_deleted)() => return None,
-                Err(_) => {}
-            }
+        if self.began.elapsed() >= HOLD_MAX && (self.holds_deleted)() {
+            return None;
         }
+        timeout(STALL_MAX, self.requests.recv()).await.ok().flatten()
     }
 }
 
@@ -243,12 +243,14 @@ mod tests {
 
     #[cfg(feature = "all-tests")]
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_reader_fails_only_if_deleted_files_are_in_use() {
-        for holds_deleted in [false, true] {
-            let mut pieces = Pieces::start(vec![entry(0, 6000)], 0, move || holds_deleted);
-            pieces.next().await.expect("the first piece");
-            tokio::time::sleep(2 * STALL_MAX).await;
-            assert_eq!(pieces.next().await.is_err(), holds_deleted);
+    async fn a_reader_fails_if_it_stalls_or_is_slow_while_deleted_files_are_in_use() {
+        let slow = STALL_MAX - Duration::from_secs(1);
+        for (pause, holds_deleted, fails) in [(2 * STALL_MAX, false, true), (slow, true, true), (slow, false, false)] {
+            let mut pieces = Pieces::start(vec![entry(0, 30_000)], 0, move || holds_deleted);
+            while !pieces.is_empty() && pieces.next().await.is_ok() {
+                tokio::time::sleep(pause).await;
+            }
+            assert_eq!(!pieces.is_empty(), fails, "{pause:?} {holds_deleted}");
         }
     }
 }
