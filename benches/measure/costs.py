@@ -209,9 +209,9 @@ def main() -> None:
                     samples.take(cluster, load, meter)
 
     loads = [load for load in EMBEDDED_LOADS + DAEMON_LOADS if load.name() in options.loads]
-    rows = [
-        [load.name(), role, *(samples.cell(load, role, kind) for kind in COUNTS)] for load, role in product(loads, ROLES)
-    ]
+    rows = []
+    for load, role in product(loads, ROLES):
+        rows.append([load.name(), role, *(samples.cell(load, role, kind) for kind in COUNTS)])
     print(table(["call, in flight", "node", *COUNTS], rows), end="")
 
 
