@@ -139,8 +139,8 @@ pub(crate) struct ClientsState {
     /// The limits of each caller, on all ports together.
     pub(crate) limits: CallerLimits,
     pub(crate) disk_shares: DiskShares,
-    /// Limits the threads that compute for large requests. With at least two, one long computation
-    /// does not delay all others.
+    /// Permits for CPU-bound work on large requests. There are at least two, so that one long
+    /// request does not block the other requests.
     pub(crate) computations: Arc<Semaphore>,
     /// Runs TCP append streams on the protocol thread. This field is set once that thread has
     /// started.

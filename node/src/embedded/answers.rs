@@ -23,7 +23,7 @@ struct Answer<R> {
 #[derive(Debug)]
 enum State<R> {
     Waiting {
-        /// By the number of the call.
+        /// The waker of each call, indexed by the call's number.
         wakers: Vec<Option<Waker>>,
         /// The positions of the records whose callers have stopped waiting.
         abandoned: Vec<Range<usize>>,
@@ -78,7 +78,7 @@ impl<R> Callers<R> {
         let _ = self.answer.first.set(first);
     }
 
-    /// Takes one response for each record from `responses`.
+    /// Completes all calls, with one item of `responses` for each record.
     pub(super) fn answer(self, responses: &mut impl Iterator<Item = R>) {
         self.settle(State::Applied(responses.take(self.records).map(Some).collect()));
     }
@@ -87,7 +87,7 @@ impl<R> Callers<R> {
         self.settle(State::Failed(error.clone()));
     }
 
-    /// Wakes the callers with `outcome`, unless they have one.
+    /// Stores `outcome` and wakes the callers. Does nothing if the batch is answered already.
     fn settle(&self, outcome: State<R>) {
         let mut state = lock(&self.answer.state);
         let State::Waiting { wakers, abandoned } = &mut *state else { return };

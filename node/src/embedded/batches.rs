@@ -83,7 +83,7 @@ impl ProposalLimits {
 /// The callers of one batch, and the bytes that they are charged until they are answered.
 #[derive(Debug)]
 pub(super) struct Unanswered<R> {
-    /// Precedes `callers`, so that a woken caller finds the room for its next record.
+    /// Dropped before `callers`, so that a woken caller's next record is not refused as `Busy`.
     charge: WaitingBytes,
     pub(super) callers: Callers<R>,
 }

@@ -28,7 +28,7 @@ pub(super) fn block_on<T>(runtime: &Handle, future: impl Future<Output = T>) -> 
     }
 }
 
-/// Wakes the thread without holding a lock, on which it would at once sleep again.
+/// A waker that unparks the thread. It holds no lock, on which the woken thread could block.
 struct Wakeup {
     /// Keeps the wakeup even if a machine that blocks has consumed the thread's `unpark`.
     is_due: AtomicBool,

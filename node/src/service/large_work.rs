@@ -10,7 +10,8 @@ use crate::context::NodeContext;
 use crate::disk::calls::with_permit;
 use crate::handle::NodeHandle;
 
-/// Work on this many bytes takes about a millisecond, even if they are tiny records in JSON.
+/// The largest input that is processed on the caller's thread. It takes about a millisecond, even
+/// as tiny records in JSON.
 const INLINE_BYTES: usize = 64 << 10;
 
 /// Runs `work`, whose duration grows with `bytes`. Large work runs on another thread.

@@ -203,7 +203,7 @@ async fn steps(
     lines: &Lines,
     lookup: Lookup,
 ) -> Result<Vec<(u32, Step)>, Failure> {
-    // This comes first, because a restore may also be the cause of any other line's failure.
+    // Check the `Read` line first, so that a restore is reported instead of the errors it causes.
     if let Some((number, Line::Read { name, id, last })) =
         lines.iter().find(|(_, line)| matches!(line, Line::Read { .. }))
     {

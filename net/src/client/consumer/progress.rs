@@ -49,7 +49,7 @@ struct Partition {
     stored: u64,
 }
 
-/// What a delivery means for the earlier ones.
+/// Whether delivering a record marks the earlier deliveries as done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Earlier {
     AreDone,

@@ -138,7 +138,7 @@ impl ClientFeed {
     }
 
     fn cut(&mut self, frames: Vec<Frame>, from: u64) {
-        // The tail's text would be that of the whole frames.
+        // The tail's shared text encodes whole frames, so a piece cannot use it.
         if let Some(tail) = &mut self.reader.tail {
             tail.release();
         }
@@ -146,7 +146,7 @@ impl ClientFeed {
         self.pieces = Some(Pieces::start(frames, from, move || log.stats().held_bytes > 0));
     }
 
-    /// Whether the last item was a piece of an entry that has further records.
+    /// Whether a large entry is only partly delivered.
     pub fn has_pieces(&self) -> bool {
         self.pieces.is_some()
     }

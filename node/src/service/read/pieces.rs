@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::drop_filter::{damaged, frame_like, with_head};
 
-/// The size of a piece, unless one record is larger.
+/// Target size of a piece. A piece ends with the record that reaches this size.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
 /// Frames within both of these limits stay whole, so that live readers can share their text.
 const WHOLE_RECORDS_MAX: u64 = (PIECE_BYTES / RECORD_HEADER_BYTES) as u64;
