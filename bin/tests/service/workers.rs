@@ -58,6 +58,26 @@ async fn dead_letters_share_their_syncs() {
 }
 
 #[tokio::test]
+async fn a_skip_returns_the_new_offset_though_another_task_moves_its_records() {
+    const CALLERS: usize = 8;
+    let dev = Dev::start(1, &[]);
+    let client = connect(&dev.client).await;
+    let (_, _tasks) = held_jobs(&client, 0).await;
+    let cursor = client.stream("jobs").cursor("billing");
+
+    for last in 0..JOBS / 8 {
+        // Each caller lags one more request behind the first, so their moves overlap in many ways.
+        let skip = async |lag| {
+            for _ in 0..lag {
+                cursor.get().await.expect("an offset");
+            }
+            cursor.skip(&[last]).await.expect("skipped")
+        };
+        assert_eq!(join_all((0..CALLERS).map(skip)).await, [last + 1; CALLERS]);
+    }
+}
+
+#[tokio::test]
 async fn concurrent_moves_store_each_dead_letter_once_beside_another_writer() {
     let dev = Dev::start(1, &[]);
     let client = connect(&dev.client).await;

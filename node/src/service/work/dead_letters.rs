@@ -102,9 +102,8 @@ async fn keep_moving(
     }
 }
 
-/// Moves one cursor's failed records to `STREAM/failed`. Returns the cursor's new offset, or `None`
-/// if there was nothing to move.
-pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<Option<StreamOffset>, Failure> {
+/// Moves one cursor's failed records to `STREAM/failed`.
+pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<(), Failure> {
     let mover = Mover { log: &context.log, storage: &context.storage, work: &context.work, archive: &context.archive };
     mover.move_letters(key).await
 }
@@ -118,22 +117,22 @@ struct Mover<'a> {
 }
 
 impl Mover<'_> {
-    async fn move_letters(&self, key: &CursorKey) -> Result<Option<StreamOffset>, Failure> {
-        let Some((source, queue)) = inspect(self.log, source_and_queue(key)).await? else { return Ok(None) };
-        let Some(newest) = failed_records(&queue).last().map(|failed| failed.number) else { return Ok(None) };
+    async fn move_letters(&self, key: &CursorKey) -> Result<(), Failure> {
+        let Some((source, queue)) = inspect(self.log, source_and_queue(key)).await? else { return Ok(()) };
+        let Some(newest) = failed_records(&queue).last().map(|failed| failed.number) else { return Ok(()) };
 
         let target = open_target(self.log, &source).await?;
         let mut stored = 0;
         let result = self.store_up_to(newest, key, target, &mut stored).await;
         if stored == 0 {
-            return result.map(|()| None);
+            return result;
         }
 
         // Even if one dead letter could not be stored, acknowledge the dead letters that were
         // stored before the failure.
         let node = Caller::new(self.log.local.config.name.as_str(), Role::Admin);
-        let offset = change(self.log, &node, &source, &key.1, CursorChange::Moved(stored)).await?.offset;
-        result.map(|()| Some(offset))
+        change(self.log, &node, &source, &key.1, CursorChange::Moved(stored)).await?;
+        result
     }
 
     /// Appends the cursor's dead letters to the stream `target`, at least up to the serial number

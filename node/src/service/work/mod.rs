@@ -298,7 +298,11 @@ async fn skip(
     let skipped = change(&context.log, caller, stream, name, CursorChange::Skip { offsets, error, end }).await?;
     // Move the skipped records to the dead-letter stream. Best effort: if the move fails, the
     // leader's background task retries it later.
-    Ok(dead_letters::move_all(context, &key).await.ok().flatten().unwrap_or(skipped.offset))
+    let _ = dead_letters::move_all(context, &key).await;
+
+    // Another task may have moved the records, so only the cursor itself has the new offset.
+    let offset = move |replica: &Replica| replica.stream_cursors().get(&key).map(WorkQueue::offset);
+    Ok(inspect(&context.log, offset).await.ok().flatten().unwrap_or(skipped.offset))
 }
 
 impl Execute for FinishWork {
