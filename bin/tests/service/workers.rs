@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use graven::{Client, Task, Work, WorkOptions};
+use graven::{Batch, Client, Task, Work, WorkOptions};
 use rand::seq::SliceRandom as _;
+use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::common::{Dev, PATIENCE, SMALL_SEGMENTS, connect, seeded};
@@ -102,6 +103,29 @@ async fn concurrent_moves_store_each_dead_letter_once_beside_another_writer() {
     stored.retain(|letter| letter != "other");
     stored.sort();
     assert!(stored == jobs, "{} letters", stored.len());
+}
+
+#[tokio::test]
+async fn a_dead_letter_has_the_metadata_of_its_record_or_says_that_it_is_cut() {
+    let dev = Dev::start(1, &[]);
+    let client = connect(&dev.client).await;
+    // JSON needs two bytes for each quote.
+    let (large, too_large) = ("m".repeat(60_000), "\"".repeat(1_000_000));
+    let mut batch = Batch::new();
+    batch.push_with_meta(&large, "kept").expect("within the limits");
+    batch.push_with_meta(&too_large, "cut").expect("within the limits");
+    client.stream("jobs").append(batch).await.expect("appended");
+
+    let _work = client.stream("jobs").work("billing").await.expect("a cursor");
+    client.stream("jobs").cursor("billing").skip(&[0, 1]).await.expect("skipped");
+
+    let printed = dev.run(&["read", "--stream", "jobs/failed", "--format", "json"]).expect(0).text();
+    let letters = Vec::from_iter(printed.lines().map(|line| {
+        let record: Value = serde_json::from_str(line).expect("a record");
+        let letter: Value = serde_json::from_str(record["meta"].as_str().expect("text")).expect("a letter");
+        (letter["meta"].as_str().map(str::len), letter["cut"].as_bool())
+    }));
+    assert_eq!(letters, [(Some(large.len()), None), (None, Some(true))]);
 }
 
 const JOBS: u64 = 200;

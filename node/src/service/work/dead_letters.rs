@@ -31,8 +31,8 @@ use graven_replica::{Answer, Replica, StreamOffset};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::change;
 use super::reads::{Records, read};
+use super::{TAKE_BYTES_MAX, change};
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
@@ -42,9 +42,6 @@ use crate::service::append::embedded::send_here;
 use crate::service::streams::feed::gone;
 
 const PAUSE: Duration = Duration::from_millis(500);
-/// A failed record's metadata is copied into its dead letter only up to this size. The copy is
-/// JSON, and must fit the limit on metadata even if every byte is escaped.
-const META_BYTES_MAX: usize = 8 << 10;
 /// Upper bound on the encoded size of a dead letter's [`StreamHead`], which contains two names.
 const HEAD_BYTES_MAX: usize = 1 << 10;
 /// Number of producer ids that the leader tries for a cursor's dead letters. It appends them as an
@@ -322,20 +319,28 @@ fn letter(cursor: &str, failed: &FailedRecords<'_>, record: Option<WorkRecord>) 
     match &record {
         Some(WorkRecord { timestamp, meta: own, .. }) => {
             meta["timestamp"] = json!(timestamp);
-            meta["meta"] = json!(JsonMeta::of(own).filter(|_| own.len() <= META_BYTES_MAX));
+            meta["meta"] = json!(JsonMeta::of(own));
         }
         None => meta["trimmed"] = json!({"from": offset, "to": offset + records}),
     }
 
     let (own, payload) = record.map(|record| (record.meta, record.payload)).unwrap_or_default();
-    let large_room = MAX_RECORD_BYTES - payload.len();
-    Letter { meta: with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload }
+    let stored_room = (MAX_RECORD_BYTES - payload.len()).max(MAX_META_BYTES - HEAD_BYTES_MAX);
+    // If a worker can take the payload, the copy of the metadata must not prevent that.
+    let room = (TAKE_BYTES_MAX - HEAD_BYTES_MAX).checked_sub(payload.len()).unwrap_or(stored_room);
+
+    let mut json = with_fields(&meta, &own, usize::MAX);
+    if json.len() > room && !own.is_empty() {
+        meta["meta"] = Value::Null;
+        meta["cut"] = true.into();
+        json = with_fields(&meta, &own, stored_room);
+    }
+    Letter { meta: json, payload }
 }
 
 /// Adds the failed record's key and headers to a dead letter's JSON. `own` is the failed record's
-/// metadata. If the result exceeds `room` bytes, the headers and then the key are left out, and the
-/// JSON field `cut` is set.
-fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
+/// metadata. If the result exceeds `room` bytes, the headers and then the key are left out.
+fn with_fields(letter: &Value, own: &[u8], room: usize) -> String {
     #[derive(Serialize)]
     struct Joined<'a> {
         #[serde(flatten)]
@@ -346,7 +351,7 @@ fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
 
     let mut fields = RecordFields::of(own);
     loop {
-        let joined = Joined { letter: &letter, fields: JsonFields::new(&fields, Form::Compact) };
+        let joined = Joined { letter, fields: JsonFields::new(&fields, Form::Compact) };
         let json = serde_json::to_string(&joined).unwrap_or_default();
         if json.len() <= room || (fields.key.is_none() && fields.headers.is_empty()) {
             return json;
@@ -356,7 +361,6 @@ fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
             fields.key = None;
         }
         fields.headers = Headers::default();
-        letter["cut"] = true.into();
     }
 }
 
@@ -386,12 +390,11 @@ mod tests {
         let mut fields = RecordFields { key: Some(vec![b'k'; 1000].into()), is_null: true, ..RecordFields::default() };
         fields.headers.push(b"zeros", Some(&[0; 3000]));
         let base = json!({"offset": 0, "cursor": "c", "attempts": 1, "error": ""});
-        let letter = |room| with_fields(base.clone(), &fields.encode(0), room);
+        let letter = |room| with_fields(&base, &fields.encode(0), room);
         let (whole, with_key, bare) = (letter(5200), letter(5000), letter(1000));
         assert_eq!(RecordFields::of(whole.as_bytes()), fields, "the zeros are in base64");
         let key_only = RecordFields { headers: Headers::default(), ..fields.clone() };
         assert_eq!(RecordFields::of(with_key.as_bytes()), key_only);
         assert_eq!(RecordFields::of(bare.as_bytes()), RecordFields { key: None, ..key_only });
-        assert_eq!([whole, with_key, bare].map(|json| json.contains("\"cut\":true")), [false, true, true]);
     }
 }
