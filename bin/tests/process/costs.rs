@@ -7,7 +7,7 @@ use std::time::Duration;
 use graven::{Change, Start};
 use serde_json::Value;
 
-use crate::common::{Dev, connect, now_ms};
+use crate::common::{Dev, connect, now_ms, wait_for};
 
 /// The processor time that the threads of node n1 have used, whose names contain `name`.
 pub(crate) fn thread_time(dev: &Dev, name: &str) -> Duration {
@@ -45,7 +45,7 @@ pub(crate) fn assert_spares(dev: &Dev, name: &str, work: impl FnOnce()) {
 #[test]
 fn scheduled_batches_share_log_entries_and_keep_their_order() {
     let dev = Dev::start(1, &[]);
-    let entries = || dev.status()["nodes"][0]["last_index"].as_u64().expect("an index");
+    let entries = || wait_for("an index", || dev.status()["nodes"][0]["last_index"].as_u64());
     let input: String = (0..200).map(|number| format!("{number}\n")).collect();
 
     let before = entries();
@@ -87,7 +87,8 @@ async fn the_cursors_of_a_topic_are_listed_in_pages_with_their_lags() {
         assert_eq!((cursor.lag, cursor.partitions[1].lag), (lag, lag), "{}", cursor.name);
         assert!(ages.contains(&cursor.lag_ms), "{cursor:?}");
     }
-    assert_eq!(dev.status()["cursors"].as_array().map(Vec::len), Some(5));
+    let shown = wait_for("the cursors", || dev.status()["cursors"].as_array().map(Vec::len).filter(|len| *len > 0));
+    assert_eq!(shown, 5);
 }
 
 /// The most memory that `graven key list` has used when it begins to print, in KiB.

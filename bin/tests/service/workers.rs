@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use graven::{Batch, Client, Task, Work, WorkOptions};
+use graven::{Batch, Client, ErrorCode, Task, Work, WorkOptions};
 use rand::seq::SliceRandom as _;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -97,7 +97,9 @@ async fn concurrent_moves_store_each_dead_letter_once_beside_another_writer() {
         }
     };
     let (skipped, moved) = tokio::join!(skips, timeout(PATIENCE, other_writer));
-    assert!(skipped.iter().all(Result::is_ok) && moved.is_ok(), "{skipped:?}");
+    // A skip waits for its move, which the other writer can delay beyond the client's timeout.
+    let mut errors = skipped.iter().filter_map(|skipped| skipped.as_ref().err());
+    assert!(errors.all(|error| error.code() == ErrorCode::Timeout) && moved.is_ok(), "{skipped:?}");
 
     let mut stored = dead_letters(&dev);
     stored.retain(|letter| letter != "other");

@@ -99,16 +99,18 @@ fn the_width_of_a_topic_does_not_slow_the_protocol_thread() {
         return;
     }
     let dev = Dev::start(1, &[]);
-    let [narrow, wide] = ["8", "1024"].map(|partitions| {
+    let urls = ["8", "1024"].map(|partitions| {
         let topic = format!("of-{partitions}");
         dev.run(&["stream", "create", &topic, "--partitions", partitions]).expect(0);
-        let url = dev.url(1, &format!("/v1/log?topic={topic}&key=[1-64]"));
-        let cost = |_| {
-            let before = thread_time(&dev, "protocol");
-            curl(&["--parallel", "--parallel-immediate", "--no-progress-meter", "--fail", &url, "-d", "x"]).expect(200);
-            thread_time(&dev, "protocol") - before
-        };
-        (0..3).map(cost).min().expect("three runs")
+        dev.url(1, &format!("/v1/log?topic={topic}&key=[1-64]"))
     });
-    assert!(wide < 3 * narrow, "{wide:?} against {narrow:?}");
+    let cost = |url: &String| {
+        let before = thread_time(&dev, "protocol");
+        curl(&["--parallel", "--parallel-immediate", "--no-progress-meter", "--fail", url, "-d", "x"]).expect(200);
+        thread_time(&dev, "protocol") - before
+    };
+
+    // Requests that happen to share entries cost less, so the majority of alternating runs decides.
+    let runs = Vec::from_iter((0..5).map(|_| urls.each_ref().map(cost)));
+    assert!(runs.iter().filter(|[narrow, wide]| *wide < 3 * *narrow).count() >= 3, "{runs:?}");
 }
