@@ -223,12 +223,10 @@ async fn list(by: &Admitted, path: String, mut query: Query) -> Result<Response<
                 Ok(page) => page,
                 Err(cause) => return Some((Err(cause), (None, 0))),
             };
-            let lines = page
-                .items
-                .iter()
-                .take(left)
-                .flat_map(|key| json_line(&JsonKey::shortened(key, preview), ""))
-                .collect::<Vec<u8>>();
+            let mut lines = Vec::new();
+            for key in page.items.iter().take(left) {
+                add_line(&mut lines, &JsonKey::shortened(key, preview));
+            }
 
             let left = left.saturating_sub(page.items.len());
             let next = match page.next.filter(|_| left > 0) {
@@ -312,13 +310,14 @@ fn watch_events(port: &Arc<HttpPort>, by: &Admitted, prefix: String, after: u64)
 }
 
 fn event(change: &KeyChange) -> Vec<u8> {
-    json_line(&JsonKey::of(change), &format!("id: {}\ndata: ", change.revision)).into_iter().chain([b'\n']).collect()
+    let mut event = format!("id: {}\ndata: ", change.revision).into_bytes();
+    add_line(&mut event, &JsonKey::of(change));
+    event.push(b'\n');
+    event
 }
 
-fn json_line(key: &JsonKey<'_>, before: &str) -> Vec<u8> {
-    let mut line = before.as_bytes().to_vec();
+fn add_line(out: &mut Vec<u8>, key: &JsonKey<'_>) {
     // Writing to a `Vec` cannot fail.
-    let _ = serde_json::to_writer(&mut line, key);
-    line.push(b'\n');
-    line
+    let _ = serde_json::to_writer(&mut *out, key);
+    out.push(b'\n');
 }

@@ -330,12 +330,18 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
     }
 
     let TakenFromTopic { partition, taken, .. } = reply;
-    let mut lines = Vec::new();
-    for record in &taken.records {
-        json_task(&mut lines, record, taken.hold);
-        if target.extent != Extent::Stream {
-            add_partition(&mut lines, partition);
+    let is_topic = target.extent != Extent::Stream;
+    let bytes = taken.records.iter().map(|record| record.meta.len() + record.payload.len()).sum();
+    let render = move || {
+        let mut lines = Vec::with_capacity(bytes);
+        for record in &taken.records {
+            json_task(&mut lines, record, taken.hold);
+            if is_topic {
+                add_partition(&mut lines, partition);
+            }
         }
-    }
+        lines
+    };
+    let lines = by.node.compute(bytes, render).await?;
     Ok(typed(LINES, full(lines)))
 }
