@@ -475,7 +475,7 @@ fn members(cluster: &ClusterFacts, found: &mut Findings) {
 
     let voters = members.members.iter().filter(|member| member.role == MemberRole::Voter).count();
     if voters < VOTERS_MIN {
-        let what = format!("the cluster has {voters} voters: the loss of one node stops it");
+        let what = format!("the cluster has fewer than {VOTERS_MIN} voters: the loss of one node stops it");
         let advice = "add nodes with `graven member add` and `promote`, to three voters at least";
         found.add(Level::Warning, "few_voters", None, what, advice);
     } else if voters.is_multiple_of(2) {
