@@ -129,30 +129,50 @@ fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -
     KeyPage { items, revision: keys.revision(), next }
 }
 
-/// Returns the changes after revision `after`, or an empty page as a heartbeat.
+/// Returns the changes under `prefix` after revision `after`, or an empty page as a heartbeat.
+///
+/// The changes of other keys cause no answer, because each watch would then cost a packet for each
+/// of them. A page of them does, so that the client's position stays among the kept changes.
 async fn changes(context: &NodeContext, wait: &Wait, prefix: String, after: u64) -> Result<KeyPage, Failure> {
-    let sent = Instant::now();
-    let mut revision = context.keys.revision.clone();
+    let heartbeat = Instant::now() + HEARTBEAT;
     let _watching = context.keys.watchers.enter();
+
+    let mut items = Vec::new();
+    let mut revision = after;
+    while let Some(all) = next_changes(context, wait, revision, heartbeat).await? {
+        items.extend(all.items.iter().filter(|change| change.key.starts_with(&prefix)).cloned());
+        revision = all.revision;
+        if !items.is_empty() || revision - after >= PAGE as u64 || Instant::now() >= heartbeat {
+            break;
+        }
+    }
+    Ok(KeyPage { items, revision, next: Some(KeyRange::Changes { prefix, after: revision }) })
+}
+
+/// Waits for the changes of all keys after revision `after`; `None` at the `deadline`.
+async fn next_changes(
+    context: &NodeContext,
+    wait: &Wait,
+    after: u64,
+    deadline: Instant,
+) -> Result<Option<Arc<KeyPage>>, Failure> {
+    let began = Instant::now();
+    let mut revision = context.keys.revision.clone();
     let is_at_end = *revision.borrow() <= after;
-    let has_changes = wait.until(sent + HEARTBEAT, revision.wait_for(|revision| *revision > after)).await?.is_some();
+    let has_changes = wait.until(deadline, revision.wait_for(|revision| *revision > after)).await?.is_some();
     if has_changes && is_at_end && context.keys.watchers.count() > 1 {
-        wait.turn(sent).await;
+        wait.turn(began).await;
     }
 
     // A watch also ends on a node that lacks only keys, which the check for lag does not compare.
     wait.unless_lagging(check_up_to_date(&context.log)).await??;
-
-    let next = |after| Some(KeyRange::Changes { prefix: prefix.clone(), after });
     if !has_changes {
-        return Ok(KeyPage { items: Vec::new(), revision: after, next: next(after) });
+        return Ok(None);
     }
 
     let inspect =
         async { inspect(&context.log, move |replica| changes_after(replica, after)).await?.map_err(forgotten) };
-    let all = context.keys.last_changes.get(after, HEARTBEAT, async { inspect.await.map(Arc::new) }).await?;
-    let items = all.items.iter().filter(|change| change.key.starts_with(&prefix)).cloned().collect();
-    Ok(KeyPage { items, revision: all.revision, next: next(all.revision) })
+    context.keys.last_changes.get(after, HEARTBEAT, async { inspect.await.map(Arc::new) }).await.map(Some)
 }
 
 /// Fails if this node has already discarded some key changes made after revision `after`.
