@@ -113,10 +113,14 @@ fn fill(items: &mut Vec<KeyChange>, mut from: impl Iterator<Item = KeyChange>) -
     let mut bytes = 0;
     while items.len() < PAGE && bytes < PAGE_BYTES {
         let Some(next) = from.next() else { return false };
-        bytes += next.key.len() + next.value.as_ref().map_or(0, Bytes::len);
+        bytes += size(&next);
         items.push(next);
     }
     true
+}
+
+fn size(change: &KeyChange) -> usize {
+    change.key.len() + change.value.as_ref().map_or(0, Bytes::len)
 }
 
 fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -> KeyPage {
@@ -139,10 +143,14 @@ async fn changes(context: &NodeContext, wait: &Wait, prefix: String, after: u64)
 
     let mut items = Vec::new();
     let mut revision = after;
+    let mut bytes = 0;
     while let Some(all) = next_changes(context, wait, revision, heartbeat).await? {
         items.extend(all.items.iter().filter(|change| change.key.starts_with(&prefix)).cloned());
         revision = all.revision;
-        if !items.is_empty() || revision - after >= PAGE as u64 || Instant::now() >= heartbeat {
+        bytes += all.items.iter().map(size).sum::<usize>();
+
+        let is_page = revision - after >= PAGE as u64 || bytes >= PAGE_BYTES;
+        if !items.is_empty() || is_page || Instant::now() >= heartbeat {
             break;
         }
     }
