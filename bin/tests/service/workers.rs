@@ -97,7 +97,8 @@ async fn concurrent_moves_store_each_dead_letter_once_beside_another_writer() {
         }
     };
     let (skipped, moved) = tokio::join!(skips, timeout(PATIENCE, other_writer));
-    // A skip waits for its move, which the other writer can delay beyond the client's timeout.
+    // `skip` returns only when its dead letters are stored. The other writer can delay that beyond
+    // the client's timeout.
     let mut errors = skipped.iter().filter_map(|skipped| skipped.as_ref().err());
     assert!(errors.all(|error| error.code() == ErrorCode::Timeout) && moved.is_ok(), "{skipped:?}");
 
@@ -111,8 +112,10 @@ async fn concurrent_moves_store_each_dead_letter_once_beside_another_writer() {
 async fn a_dead_letter_has_the_metadata_of_its_record_or_says_that_it_is_cut() {
     let dev = Dev::start(1, &[]);
     let client = connect(&dev.client).await;
+
+    let large = "m".repeat(60_000);
     // JSON needs two bytes for each quote.
-    let (large, too_large) = ("m".repeat(60_000), "\"".repeat(1_000_000));
+    let too_large = "\"".repeat(1_000_000);
     let mut batch = Batch::new();
     batch.push_with_meta(&large, "kept").expect("within the limits");
     batch.push_with_meta(&too_large, "cut").expect("within the limits");

@@ -135,8 +135,9 @@ fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -
 
 /// Returns the changes under `prefix` after revision `after`, or an empty page as a heartbeat.
 ///
-/// The changes of other keys cause no answer, because each watch would then cost a packet for each
-/// of them. A page of them does, so that the client's position stays among the kept changes.
+/// Changes of other keys do not end the wait, because each change would then cost every watch a
+/// packet. After a full page of such changes, the function returns an empty page, so that the
+/// client's revision stays within the history that the node keeps.
 async fn changes(context: &NodeContext, wait: &Wait, prefix: String, after: u64) -> Result<KeyPage, Failure> {
     let heartbeat = Instant::now() + HEARTBEAT;
     let _watching = context.keys.watchers.enter();

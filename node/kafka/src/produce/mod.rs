@@ -413,8 +413,8 @@ pub(crate) const DELETED_MAX: usize = PARTITIONS_MAX as usize;
 /// Size limit of the batches submitted together as one unit. This size fills one log write, and is
 /// a quarter of the bytes that a single caller may have in flight.
 const UNIT_BYTES: usize = 1 << 20;
-/// The budget of one connection before it yields its thread: bytes that it reads or decodes, and
-/// records of one batch. Each takes a few milliseconds.
+/// A connection yields its thread after it has read or decoded this many bytes. The limit on the
+/// records of one batch has the same purpose. Either amount of work takes a few milliseconds.
 pub(crate) const TURN_BYTES: usize = 2 << 20;
 const TURN_RECORDS: usize = 1 << 15;
 /// How many times faster a batch's checksum is verified than its records are decoded.
