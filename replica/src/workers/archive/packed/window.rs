@@ -125,7 +125,10 @@ pub(crate) fn read<'a>(
 pub(crate) fn prefetch(file: &PackedFile, cache: &Cache, start: LogOffset, max_bytes: u64) -> Option<u64> {
     let mut bytes = 0;
     let mut parts = BTreeSet::new();
-    for Span { block, .. } in cached_spans(file, cache)?.iter().filter(|span| span.offsets.end > start) {
+    let spans = cached_spans(file, cache)?;
+    let records = spans.iter().filter(|span| span.offsets.end > start).map(|span| &span.block);
+    // Every frame needs its entry's chain value, and those are stored after the records.
+    for block in file.root.entries.first().map(|entries| &entries.extent).into_iter().chain(records) {
         if bytes >= max_bytes {
             break;
         }
