@@ -11,6 +11,7 @@
 pub(crate) mod applied_mark;
 pub(crate) mod archive_state;
 mod disk_shares;
+pub(crate) mod key_watches;
 pub(crate) mod known_streams;
 mod local_node;
 pub(crate) mod log_front;
@@ -50,6 +51,7 @@ use tokio::sync::{Semaphore, SetOnce, watch};
 
 use self::archive_state::ArchiveState;
 use self::disk_shares::DiskShares;
+use self::key_watches::KeyWatches;
 use self::known_streams::KnownStreams;
 pub(crate) use self::local_node::{LocalNode, bulk_identity};
 use self::log_front::Front;
@@ -215,8 +217,7 @@ impl BucketState {
 }
 
 pub(crate) struct KeysState {
-    /// Highest revision of the key-value table that is visible to readers of this node.
-    pub(crate) revision: watch::Receiver<u64>,
+    pub(crate) watches: Arc<KeyWatches>,
     pub(crate) watchers: Headcount,
     /// A cache of the page of key changes that was read last. The cache key is the revision after
     /// which the page starts. Most watchers ask for the same page.

@@ -15,13 +15,10 @@ use tokio::time::Instant;
 use super::access::rights::ranges;
 use super::operations::execute::Execute;
 use super::read::wait::{HEARTBEAT, Turns, Wait};
+use crate::context::key_watches::{PAGE, PAGE_BYTES};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::requests::ask::{check_up_to_date, inspect, inspect_linearizable, submit};
 use crate::requests::refused::Refused;
-
-/// Maximum number of keys or key changes in one response.
-const PAGE: usize = 1024;
-const PAGE_BYTES: usize = 256 << 10;
 
 /// Changes a key and waits for the commit. Fails unless this node is the leader. Returns the
 /// revision of the change.
@@ -134,54 +131,50 @@ fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -
 }
 
 /// Returns the changes under `prefix` after revision `after`, or an empty page as a heartbeat.
-///
-/// Changes of other keys do not end the wait, because each change would then cost every watch a
-/// packet. After a full page of such changes, the function returns an empty page, so that the
-/// client's revision stays within the history that the node keeps.
 async fn changes(context: &NodeContext, wait: &Wait, prefix: String, after: u64) -> Result<KeyPage, Failure> {
-    let heartbeat = Instant::now() + HEARTBEAT;
-    let _watching = context.keys.watchers.enter();
-
-    let mut items = Vec::new();
-    let mut revision = after;
-    let mut bytes = 0;
-    while let Some(all) = next_changes(context, wait, revision, heartbeat).await? {
-        items.extend(all.items.iter().filter(|change| change.key.starts_with(&prefix)).cloned());
-        revision = all.revision;
-        bytes += all.items.iter().map(size).sum::<usize>();
-
-        let is_page = revision - after >= PAGE as u64 || bytes >= PAGE_BYTES;
-        if !items.is_empty() || is_page || Instant::now() >= heartbeat {
-            break;
-        }
-    }
+    let (items, revision) = next_changes(context, wait, &prefix, after).await?;
+    // A watch also ends on a node that lacks only keys, which the check for lag does not compare.
+    wait.unless_lagging(check_up_to_date(&context.log)).await??;
     Ok(KeyPage { items, revision, next: Some(KeyRange::Changes { prefix, after: revision }) })
 }
 
-/// Waits for the changes of all keys after revision `after`; `None` at the `deadline`.
+/// Waits for changes under `prefix`, at most until the next heartbeat. Also returns the revision up
+/// to which they are complete.
 async fn next_changes(
     context: &NodeContext,
     wait: &Wait,
+    prefix: &str,
     after: u64,
-    deadline: Instant,
-) -> Result<Option<Arc<KeyPage>>, Failure> {
+) -> Result<(Vec<KeyChange>, u64), Failure> {
     let began = Instant::now();
-    let mut revision = context.keys.revision.clone();
-    let is_at_end = *revision.borrow() <= after;
-    let has_changes = wait.until(deadline, revision.wait_for(|revision| *revision > after)).await?.is_some();
-    if has_changes && is_at_end && context.keys.watchers.count() > 1 {
+    let _watching = context.keys.watchers.enter();
+    let waiting = context.keys.watches.wait(prefix);
+
+    if after < waiting.since {
+        let (items, revision) = read_changes(context, prefix, after).await?;
+        if !items.is_empty() || revision < waiting.since {
+            return Ok((items, revision));
+        }
+    }
+
+    let is_woken = wait.until(began + HEARTBEAT, waiting.ended()).await?.is_some();
+    let after = after.max(waiting.unchanged_upto());
+    // An empty page must not be read, because other watches would get it from the cache later.
+    if !is_woken || context.keys.watches.revision() <= after {
+        return Ok((Vec::new(), after));
+    }
+    if context.keys.watchers.count() > 1 {
         wait.turn(began).await;
     }
+    read_changes(context, prefix, after).await
+}
 
-    // A watch also ends on a node that lacks only keys, which the check for lag does not compare.
-    wait.unless_lagging(check_up_to_date(&context.log)).await??;
-    if !has_changes {
-        return Ok(None);
-    }
-
+/// The changes under `prefix` in the page after revision `after`, and the end of that page.
+async fn read_changes(context: &NodeContext, prefix: &str, after: u64) -> Result<(Vec<KeyChange>, u64), Failure> {
     let inspect =
         async { inspect(&context.log, move |replica| changes_after(replica, after)).await?.map_err(forgotten) };
-    context.keys.last_changes.get(after, HEARTBEAT, async { inspect.await.map(Arc::new) }).await.map(Some)
+    let page = context.keys.last_changes.get(after, HEARTBEAT, async { inspect.await.map(Arc::new) }).await?;
+    Ok((page.items.iter().filter(|change| change.key.starts_with(prefix)).cloned().collect(), page.revision))
 }
 
 /// Fails if this node has already discarded some key changes made after revision `after`.

@@ -131,7 +131,7 @@ impl OpenedNode {
             archive: Arc::default(),
             bucket,
             keys: KeysState {
-                revision: published.keys_revision,
+                watches: published.key_watches,
                 watchers: Default::default(),
                 last_changes: LastAnswer::default(),
             },

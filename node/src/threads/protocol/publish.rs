@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use super::Protocol;
 use crate::addresses::peers_file::roster_of;
+use crate::context::key_watches::KeyWatches;
 use crate::context::readers::Readers;
 use crate::context::stream_changes::StreamChanges;
 use crate::context::stream_followers::StreamFollowers;
@@ -26,7 +27,7 @@ pub(super) struct Publisher {
     leader: watch::Sender<LeaderView>,
     members: watch::Sender<Members>,
     snapshot_names: watch::Sender<Arc<SnapshotCatalogue>>,
-    keys_revision: watch::Sender<u64>,
+    key_watches: Arc<KeyWatches>,
     lock_changes: watch::Sender<u64>,
     history: watch::Sender<u64>,
     dropped: watch::Sender<Arc<DroppedRecords>>,
@@ -38,6 +39,8 @@ pub(super) struct Publisher {
     members_version: u64,
     /// The version of the list of named snapshots that was last published.
     names_version: u64,
+    /// The revision of the keys that was last published.
+    keys_revision: u64,
     /// The values from which `leader` was last computed.
     leadership: Option<Leadership>,
 }
@@ -48,7 +51,7 @@ pub(crate) struct Published {
     pub(crate) leader: watch::Receiver<LeaderView>,
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) snapshot_names: watch::Receiver<Arc<SnapshotCatalogue>>,
-    pub(crate) keys_revision: watch::Receiver<u64>,
+    pub(crate) key_watches: Arc<KeyWatches>,
     pub(crate) lock_changes: watch::Receiver<u64>,
     pub(crate) history: watch::Receiver<u64>,
     pub(crate) dropped: watch::Receiver<Arc<DroppedRecords>>,
@@ -72,7 +75,7 @@ impl Publisher {
             leader: watch::Sender::new(LeaderView::default()),
             members: watch::Sender::new(replica.members().cloned().unwrap_or_default()),
             snapshot_names: watch::Sender::new(Arc::new(replica.names().clone())),
-            keys_revision: watch::Sender::new(replica.keys().revision()),
+            key_watches: Arc::new(KeyWatches::new(replica.keys().revision())),
             lock_changes: watch::Sender::new(replica.locks().counter()),
             history: watch::Sender::new(replica.histories().current()),
             dropped: watch::Sender::new(dropped_records(replica)),
@@ -81,6 +84,7 @@ impl Publisher {
             readers: Arc::default(),
             members_version: 0,
             names_version: 0,
+            keys_revision: replica.keys().revision(),
             leadership: None,
         }
     }
@@ -91,7 +95,7 @@ impl Publisher {
             leader: self.leader.subscribe(),
             members: self.members.subscribe(),
             snapshot_names: self.snapshot_names.subscribe(),
-            keys_revision: self.keys_revision.subscribe(),
+            key_watches: Arc::clone(&self.key_watches),
             lock_changes: self.lock_changes.subscribe(),
             history: self.history.subscribe(),
             dropped: self.dropped.subscribe(),
@@ -104,7 +108,7 @@ impl Publisher {
     /// Publishes the changes of snapshots, keys, locks and streams.
     pub(super) fn publish_tables(&mut self, replica: &mut Replica) {
         self.publish_names(replica);
-        send_if_changed(&self.keys_revision, replica.keys().revision());
+        self.publish_keys(replica);
         send_if_changed(&self.lock_changes, replica.locks().counter());
 
         let changed = replica.take_changed_streams();
@@ -116,6 +120,14 @@ impl Publisher {
         self.stream_changes.publish(changed.as_ref(), streams, LogOffset(view.next_offset));
         self.stream_followers.publish(changed, |id| streams.get(id).cloned());
         self.readers.has_unsynced_commits.store(view.commit_index > view.readable_index, Ordering::Release);
+    }
+
+    fn publish_keys(&mut self, replica: &Replica) {
+        let keys = replica.keys();
+        if self.keys_revision != keys.revision() {
+            self.key_watches.publish(keys.revision(), keys.changes(self.keys_revision).ok());
+            self.keys_revision = keys.revision();
+        }
     }
 
     fn publish_names(&mut self, replica: &Replica) {
