@@ -41,13 +41,15 @@ pub(crate) async fn with_permit<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
     let permit = Arc::clone(permits).acquire_owned().await;
-    let work = move || {
-        PERMIT.set(permit.ok());
-        WAITER.set(Waiter::Reader);
-        let _reading = Reading;
-        work()
-    };
-    task::spawn_blocking(work).await.map_err(ended)
+    task::spawn_blocking(move || holding(permit.ok(), work)).await.map_err(ended)
+}
+
+/// Runs `work` on the current thread, which is one of the blocking pool, with this `permit`.
+pub(crate) fn holding<T>(permit: Option<OwnedSemaphorePermit>, work: impl FnOnce() -> T) -> T {
+    PERMIT.set(permit);
+    WAITER.set(Waiter::Reader);
+    let _reading = Reading;
+    work()
 }
 
 /// What the current thread is doing. This decides how long the thread may wait for a read from the

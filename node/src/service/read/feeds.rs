@@ -9,7 +9,7 @@ use graven_net::task::JoinHandle;
 use graven_replica::{LogOffset, View};
 use tokio::sync::Semaphore;
 
-use crate::disk::calls::{ended, with_permit};
+use crate::disk::calls::{ended, holding, with_permit};
 
 /// A reader's own cursor in the log, in a stream or in a set of streams. It has no timers: see
 /// [`Wait`](super::wait::Wait). Both futures must be cancel safe.
@@ -41,6 +41,12 @@ impl<T: 'static> Reading<T> {
     where
         T: Send,
     {
+        // A task would begin only when the caller yields, which a reader that reads ahead does
+        // after it has sent its last batch.
+        if let Ok(permit) = Arc::clone(permits).try_acquire_owned() {
+            return Reading(task::spawn_blocking(move || Ok(holding(Some(permit), read))));
+        }
+
         let permits = Arc::clone(permits);
         Reading::of(async move { with_permit(&permits, read).await })
     }
@@ -84,4 +90,18 @@ pub(crate) fn check_within_log(from: LogOffset, next_offset: LogOffset) -> Resul
         return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset.0));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_begins_although_its_caller_does_not_yield() {
+        let (begun, has_begun) = std::sync::mpsc::channel();
+        let _reading = Reading::start(&Arc::new(Semaphore::new(1)), move || begun.send(()));
+        assert_eq!(has_begun.recv_timeout(Duration::from_secs(60)), Ok(()));
+    }
 }
