@@ -20,6 +20,9 @@ use graven_replica::{LogOffset, StreamOffset};
 /// log on every request.
 const POSITIONS_MAX: usize = 64;
 const FRAMES_MAX: usize = 2;
+/// A port's thread reads a frame only if it has at most this many records, because finding one of
+/// them passes over all others.
+const INLINE_RECORDS_MAX: u32 = 1 << 16;
 
 /// The read positions of the work queues that were used recently.
 #[derive(Debug, Default)]
@@ -68,7 +71,8 @@ impl Position {
         for _ in 0..FRAMES_MAX {
             let near_end = self.cursor.as_ref().filter(|cursor| cursor.is_near_end(reader));
             let Some(next) = near_end.map(StreamCursor::next_offset) else { return };
-            if (stream.first_offset()..=wanted).contains(&next) {
+            let is_small = stream.next_offset() <= next + u64::from(INLINE_RECORDS_MAX);
+            if is_small && (stream.first_offset()..=wanted).contains(&next) {
                 // A failure drops the cursor. The blocking read then reports it.
                 let _ = self.frame(reader, stream, log_first, next);
             }
@@ -76,9 +80,10 @@ impl Position {
     }
 
     /// Returns a new `Position` with a copy of the cached `frames` and no cursor. Returns `None`
-    /// unless those frames contain all `wanted` records.
+    /// unless those frames contain all `wanted` records, and a port's thread may read them.
     pub(crate) fn copy_with(&self, stream: &Stream, wanted: &[(StreamOffset, u32)]) -> Option<Position> {
-        let has_all = wanted.iter().all(|(offset, _)| self.kept(stream, *offset).is_some());
+        let is_small = |frame: &Frame| frame.header().count <= INLINE_RECORDS_MAX;
+        let has_all = wanted.iter().all(|(offset, _)| self.kept(stream, *offset).is_some_and(is_small));
         has_all.then(|| Position { cursor: None, frames: self.frames.clone() })
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use graven_net::server::{ErrorCode, Failure};
 use graven_net::text_file::without_mark;
 use graven_node::config::parse_duration;
-use graven_node::handle::Admitted;
+use graven_node::handle::{Admitted, Pace};
 use graven_node::render::range::{From, parse_from};
 use graven_node::render::topic_work::{add_partition, json_info, json_listed, json_offsets};
 use graven_node::render::{RecordId, json_listed_cursor, json_task};
@@ -43,6 +43,8 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The pause after a worker's request got no records although this node saw available records. That
 /// happens if another worker was faster, or if this node's clock is ahead.
 const PAUSE: Duration = Duration::from_millis(10);
+/// The bytes of a take's answer that are written before other connections get a turn.
+const RENDERED_AT_ONCE: usize = 64 << 10;
 
 fn milliseconds(query: &mut Query, name: &str) -> Result<Option<u64>, HttpError> {
     let parse = |text: &str| if text == "0" { Ok(Duration::ZERO) } else { parse_duration(text) };
@@ -332,16 +334,17 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
     let TakenFromTopic { partition, taken, .. } = reply;
     let is_topic = target.extent != Extent::Stream;
     let bytes = taken.records.iter().map(|record| record.meta.len() + record.payload.len()).sum();
-    let render = move || {
-        let mut lines = Vec::with_capacity(bytes);
-        for record in &taken.records {
-            json_task(&mut lines, record, taken.hold);
-            if is_topic {
-                add_partition(&mut lines, partition);
-            }
+    let mut lines = Vec::with_capacity(bytes);
+    // The leases are running, so the answer must not queue behind other large work.
+    let mut pace = Pace::new(RENDERED_AT_ONCE);
+    for record in &taken.records {
+        pace.maybe_yield().await;
+        let before = lines.len();
+        json_task(&mut lines, record, taken.hold);
+        if is_topic {
+            add_partition(&mut lines, partition);
         }
-        lines
-    };
-    let lines = by.node.compute(bytes, render).await?;
+        pace.add(lines.len() - before);
+    }
     Ok(typed(LINES, full(lines)))
 }
