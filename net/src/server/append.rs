@@ -26,6 +26,11 @@ use super::{AppendReply, Busy, Caller, ErrorCode, Failure, Rejection, Service};
 use crate::byte_budget::ByteBudget;
 use crate::framing::append_io::{StreamReader, StreamWriter};
 use crate::framing::chunk_queue::{ChunkQueue, body_for, peek};
+use crate::task;
+
+/// The largest append that is validated on the stream's thread. That takes about two milliseconds
+/// if its records are empty. The budget of bytes limits how many larger ones take a thread.
+const INLINE_BYTES_MAX: usize = 2 << 20;
 
 /// State shared by the append streams of one connection.
 pub(super) struct AppendContext {
@@ -76,8 +81,9 @@ impl AppendContext {
         }
     }
 
-    /// Checks that the caller may append this batch of records, and that no record is too large.
-    fn check(&self, group: &Group) -> Result<(), Failure> {
+    /// Checks that the caller may append this batch of records. `oversized` is the result of
+    /// [`too_large`].
+    fn check(&self, group: &Group, oversized: Option<usize>) -> Result<(), Failure> {
         self.caller.check_append(group)?;
         // Check that the caller owns the append's session. A `NumberedAppend` stream needs no such
         // check: the forwarding node sets the session there, so the client cannot name another's.
@@ -86,7 +92,7 @@ impl AppendContext {
         }
 
         let limit = self.max_record_bytes;
-        let Some(size) = too_large(group, limit) else { return Ok(()) };
+        let Some(size) = oversized else { return Ok(()) };
         let message = format!("a record has {size} bytes, the limit is {limit} (max_record_bytes)");
         Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", limit as u64))
     }
@@ -222,7 +228,10 @@ async fn read_groups<S: Service>(
         let Some(charges) = context.window.wait(charges).await else { return Ok(()) };
 
         let Some(parts) = read_group(&mut chunks, &mut recv, &context.window, len).await? else { return Ok(()) };
-        let group = parse(parts, crc)?;
+        let limit = context.max_record_bytes;
+        let validate = move || parse(parts, crc).map(|group| (too_large(&group, limit), group));
+        let Some(validated) = beside_if_large(len, validate).await else { return Ok(()) };
+        let (oversized, group) = validated?;
 
         position += 1;
         let (session, sequence) = match (group.header().session, group.header().sequence) {
@@ -232,22 +241,29 @@ async fn read_groups<S: Service>(
         };
         let reply = answers.reply(context.number, session, sequence, charges);
 
-        submit(service, context, group, reply).await;
+        match context.check(&group, oversized) {
+            Ok(()) => submit(service, context, group, reply).await,
+            Err(failure) => reply.done(Err(Rejection::Failed(failure))),
+        }
     }
 }
 
-/// Validates an append and hands it to the service. Waits while the service's queue is full.
-async fn submit<S: Service>(service: &S, context: &AppendContext, mut group: Group, mut reply: AppendReply) {
-    if let Err(failure) = context.check(&group) {
-        return reply.done(Err(Rejection::Failed(failure)));
-    }
+/// Runs `work` on the records of an append of `len` bytes, for a large one on another thread.
+/// `None` if the runtime is stopping.
+async fn beside_if_large<T: Send + 'static>(len: usize, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    if len <= INLINE_BYTES_MAX { Some(work()) } else { task::spawn_blocking(work).await.ok() }
+}
 
+/// Hands a valid append to the service. Waits while the service's queue is full.
+async fn submit<S: Service>(service: &S, context: &AppendContext, mut group: Group, mut reply: AppendReply) {
     match context.window.wait(service.admit(&context.caller, &group)).await {
         Ok(()) => {}
         // The append may be the retry of one that a leader with other rules has stored. Only the
         // service can tell, so it gets a placeholder.
         Err(Rejection::Failed(failure)) => {
-            group = unstorable(&group);
+            let replace = beside_if_large(group.body().len(), move || unstorable(&group));
+            let Some(placeholder) = replace.await else { return };
+            group = placeholder;
             reply = reply.refuse_with(failure);
         }
         Err(rejection) => return reply.done(Err(rejection)),

@@ -3,8 +3,11 @@
 //! A single long step, such as parsing a body, moves to another thread with [`compute`]. A loop
 //! whose steps are short lets other tasks run with a [`Pace`].
 
+use graven_frame::{Group, RECORD_HEADER_BYTES};
 use graven_net::server::Failure;
 use graven_net::task;
+use graven_protocol::streams::is_of_stream;
+use graven_replica::features::streams::survey::survey;
 
 use crate::context::NodeContext;
 use crate::disk::calls::with_permit;
@@ -12,7 +15,7 @@ use crate::handle::NodeHandle;
 
 /// The largest input that is processed on the caller's thread. It takes about a millisecond, even
 /// as tiny records in JSON.
-const INLINE_BYTES: usize = 64 << 10;
+pub(crate) const INLINE_BYTES: usize = 64 << 10;
 
 /// Runs `work`, whose duration grows with `bytes`. Large work runs on another thread.
 ///
@@ -24,6 +27,21 @@ pub(crate) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
     if bytes <= INLINE_BYTES { Ok(work()) } else { with_permit(&context.clients.computations, work).await }
+}
+
+/// Surveys an append of many records to a stream on another thread, so that the protocol thread
+/// finds the result in it.
+///
+/// # Errors
+/// The node is stopping.
+pub(crate) async fn survey_if_large(context: &NodeContext, group: &Group) -> Result<(), Failure> {
+    let bytes = group.header().count as usize * RECORD_HEADER_BYTES;
+    if bytes > INLINE_BYTES && group.header().fence.is_some_and(is_of_stream) {
+        let copy = group.clone();
+        let found = task::boxed(compute(context, bytes, move || survey(&copy))).await?;
+        group.cached_survey().get_or_init(|| found);
+    }
+    Ok(())
 }
 
 impl NodeHandle {

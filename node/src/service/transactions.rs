@@ -23,6 +23,7 @@ use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::features::keys::commands::KeyRequest;
 use graven_replica::features::keys::table::KeyChange;
 use graven_replica::features::scheduled::leader::{CreateHidden, Scheduling};
+use graven_replica::features::streams::survey::survey;
 use graven_replica::features::transactions::entry::{Attempt, repeated_effects};
 use graven_replica::features::transactions::{Effects, Step, Transacted, Transaction};
 use graven_replica::{Rejection, StreamOffset};
@@ -30,7 +31,7 @@ use ring::digest::{SHA256, digest};
 
 use super::access::reach::{Reach, check_target};
 use super::access::rights::admit_records;
-use super::large_work::compute;
+use super::large_work::{INLINE_BYTES, Pace, compute};
 use super::operations::execute::Execute;
 use super::storage::space::waives_share_for_steps;
 use super::streams::types::{fits_json_stream, is_json_type};
@@ -106,6 +107,11 @@ impl Execute for Transact {
                 answered => break answered?,
             }
         };
+
+        // Each line has allocations of its own, so freeing many takes milliseconds too.
+        if bytes > INLINE_BYTES {
+            task::spawn_blocking(move || drop(lines));
+        }
 
         Ok(match transacted {
             Transacted::Committed(effects) => TransactReply::Committed(committed(Some(effects))),
@@ -216,7 +222,11 @@ async fn steps(
     let mut streams = HashMap::new();
     let mut writable = HashSet::new();
     let mut bytes = 0;
+    let mut pace = Pace::new(INLINE_BYTES);
     for (number, line) in lines.iter() {
+        pace.add(LINE_BYTES);
+        pace.maybe_yield().await;
+
         let (name, access) = match line {
             Line::Stream { name, records, .. } | Line::Schedule { name, records, .. } => {
                 bytes += records.len_bytes();
@@ -316,7 +326,9 @@ impl StepBuilder {
         appends.sort_by_key(|(_, (number, _))| *number);
         for (name, (number, mut group)) in appends {
             let fence = Fence::Stream(self.streams[name].id).encode();
-            steps.push((number, Step::Append(group.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))));
+            let group = group.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() });
+            survey(&group);
+            steps.push((number, Step::Append(group)));
         }
         Ok(steps)
     }

@@ -18,16 +18,23 @@ pub enum Clock {
 
 impl Clock {
     /// The timestamp of a record with the metadata `meta`, which was appended at `appended_ms`.
-    ///
-    /// The leader calls this for each record, so for speed the function does not validate the key
-    /// and the headers.
     #[inline]
     #[must_use]
     pub fn timestamp_of(self, meta: &[u8], appended_ms: u64) -> i64 {
-        let own = match meta.strip_prefix(&RecordMeta::MAGIC) {
-            Some([0 | 1, rest @ ..]) if self == Clock::Producer => rest.first_chunk(),
-            _ => None,
-        };
-        own.map_or(appended_ms.cast_signed(), |bytes| i64::from_le_bytes(*bytes))
+        let own = producer_timestamp(meta).filter(|_| self == Clock::Producer);
+        own.unwrap_or(appended_ms.cast_signed())
+    }
+}
+
+/// The timestamp in a record's metadata, if that is a [`RecordMeta`].
+///
+/// The leader calls this for each record, so for speed the function does not validate the key and
+/// the headers.
+#[inline]
+#[must_use]
+pub fn producer_timestamp(meta: &[u8]) -> Option<i64> {
+    match meta.strip_prefix(&RecordMeta::MAGIC)? {
+        [0 | 1, rest @ ..] => rest.first_chunk().copied().map(i64::from_le_bytes),
+        _ => None,
     }
 }

@@ -9,6 +9,7 @@ use graven_wal::{LogReader, ReadError};
 
 use crate::features::staged::copy::{PART_BYTES, Part, Progress, WHOLE_BYTES};
 use crate::features::staged::entry::Staged;
+use crate::features::streams::survey::survey;
 
 /// Maximum number of log indexes that a `Copier` caches at a time. Each index locates a *staged
 /// entry*: a log entry with uncommitted records of a Kafka transaction.
@@ -113,7 +114,10 @@ impl Copier {
                 return Err(CopyError::Damaged(damaged_link(log, from.last, index)));
             }
 
-            part.groups.extend(staged.batches.iter().map(|(_, group)| without_producer(group)));
+            for (_, group) in &staged.batches {
+                survey(group);
+                part.groups.push(without_producer(group));
+            }
             part.through = index;
             part.bytes += bytes;
             self.next.pop();

@@ -27,7 +27,21 @@ pub struct Group {
     /// The CRC of `body`, computed lazily: readers of an already verified log entry do not need the
     /// CRC.
     crc: OnceLock<u32>,
+    survey: OnceLock<Survey>,
     has_large_meta: bool,
+}
+
+/// What a node has found in the records of one append call after the first. This crate only caches
+/// it, and does not interpret metadata.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub struct Survey {
+    /// The highest timestamp in the records' metadata; `i64::MIN` if none has one.
+    pub highest_ms: i64,
+    /// Whether a record's metadata has no timestamp.
+    pub has_untimed: bool,
+    /// Whether each record is a tombstone.
+    pub are_tombstones: bool,
 }
 
 /// The header that precedes the records of one append call: their size and the call's options.
@@ -148,7 +162,7 @@ impl Group {
             return Err(FrameError::Malformed { what: "group length differs from its bytes", at: 0 });
         }
         let has_large_meta = RecordCursor::new(place, 0, &header).finish(&body)?.has_large_meta;
-        Ok(Group { header, body, crc: OnceLock::new(), has_large_meta })
+        Ok(Group { header, body, crc: OnceLock::new(), survey: OnceLock::new(), has_large_meta })
     }
 
     /// Like [`Group::parse`], but also verifies the CRC.
@@ -179,6 +193,13 @@ impl Group {
     #[must_use]
     pub fn crc(&self) -> u32 {
         *self.crc.get_or_init(|| self.body.crc())
+    }
+
+    /// The cache for the [`Survey`] of these records. A clone gets a copy of it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cached_survey(&self) -> &OnceLock<Survey> {
+        &self.survey
     }
 
     /// Whether a record's metadata exceeds [`MAX_META_BYTES`], so that a frame with this group
@@ -224,7 +245,7 @@ impl Group {
         };
         let has_large_meta = meta.len() > MAX_META_BYTES
             || self.has_large_meta && self.records().skip(1).any(|record| record.meta_len() > MAX_META_BYTES);
-        Group { header, body, crc, has_large_meta }
+        Group { header, body, crc, survey: self.survey.clone(), has_large_meta }
     }
 
     /// The first record.
@@ -508,7 +529,13 @@ impl GroupBuilder {
         }
 
         let has_large_meta = std::mem::take(&mut self.has_large_meta);
-        Group { header, body: Body::from(buffer.freeze()), crc: OnceLock::new(), has_large_meta }
+        Group {
+            header,
+            body: Body::from(buffer.freeze()),
+            crc: OnceLock::new(),
+            survey: OnceLock::new(),
+            has_large_meta,
+        }
     }
 }
 

@@ -42,7 +42,7 @@ pub use body::{Body, combine_crc};
 #[doc(hidden)]
 pub use fields::Fields;
 pub use frame::{Frame, Groups, Records};
-pub use group::{Group, GroupBuilder, GroupHeader, GroupHeaderSpec, GroupRecords, RecordError, RecordRef};
+pub use group::{Group, GroupBuilder, GroupHeader, GroupHeaderSpec, GroupRecords, RecordError, RecordRef, Survey};
 pub use header::{Chain, Header, HeaderSpec, Kind, decode_header};
 pub use section::encode_commands;
 

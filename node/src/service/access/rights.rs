@@ -20,6 +20,7 @@ use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk::calls::{Waiter, with_permit};
 use crate::requests::ask::{read_index, report};
 use crate::service::append::embedded::PROGRAM;
+use crate::service::large_work::survey_if_large;
 use crate::service::storage::space::waives_share;
 
 /// Checks whether a restricted caller may make `request`. List requests always pass, because their
@@ -97,6 +98,7 @@ fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
 /// Decides whether the caller may make the append `group`, on any port.
 pub(crate) async fn admit_append(context: &NodeContext, caller: &Caller, group: &Group) -> Result<(), Failure> {
     check_append(context, caller, group).await?;
+    survey_if_large(context, group).await?;
     admit_records(context, caller, waives_share(context, caller, group)).await
 }
 

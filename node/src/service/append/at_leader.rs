@@ -13,6 +13,7 @@ use crate::context::NodeContext;
 use crate::requests::append_unit::{Unit, UnitReply};
 use crate::requests::input::{Input, PendingAppend};
 use crate::service::access::rights::admit_append;
+use crate::service::large_work::compute;
 
 /// Submits the appends `groups` as one [`Unit`]. The future resolves when they are in the protocol
 /// thread's queue. A caller's units enter that queue in the order in which their futures were first
@@ -71,7 +72,9 @@ async fn mark_refused(context: &NodeContext, caller: &Caller, appends: &mut [All
     for append in appends {
         if let Err(failure) = admit_append(context, caller, &append.group).await {
             append.refusal = Some(failure);
-            append.group = unstorable(&append.group);
+            let group = append.group.clone();
+            let placeholder = compute(context, group.body().len(), move || unstorable(&group)).await;
+            append.group = placeholder.unwrap_or_else(|_| unstorable(&append.group));
         }
     }
 }

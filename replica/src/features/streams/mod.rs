@@ -17,6 +17,7 @@ pub(crate) mod reserve;
 pub(crate) mod row;
 pub mod schedule;
 pub mod stamps;
+pub mod survey;
 pub mod table;
 pub mod tombstones;
 pub mod trim;

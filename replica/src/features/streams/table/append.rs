@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
-use graven_protocol::record_time::Clock;
 use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef};
 use graven_raft::Index;
 
@@ -15,6 +14,7 @@ use crate::features::locks::table::Locks;
 use crate::features::streams::partitions::check_single;
 use crate::features::streams::row::AppendSize;
 use crate::features::streams::schedule::check_close;
+use crate::features::streams::survey::highest_timestamp;
 use crate::offsets::LogOffset;
 
 /// A decoded append to a stream, without its records.
@@ -54,17 +54,6 @@ impl<'a> StreamAppend<'a> {
             highest_ms: StreamHead::highest_timestamp(meta),
             is_counted: StreamHead::previous_count(meta).is_some(),
         })
-    }
-
-    /// The highest record timestamp of this append. `group` holds the append's records.
-    fn highest_in(&self, group: &Group, now_ms: u64) -> i64 {
-        let mut highest = Clock::Producer.timestamp_of(self.meta, now_ms);
-        if self.count > 1 {
-            for record in group.records().skip(1) {
-                highest = highest.max(Clock::Producer.timestamp_of(&record.borrowed_meta(), now_ms));
-            }
-        }
-        highest
     }
 }
 
@@ -134,7 +123,7 @@ impl Streams {
         head.jump = jump.0;
         let mut meta = Vec::with_capacity(head.len + append.meta.len());
         head.encode(&mut meta);
-        let highest_ms = append.highest_in(group, now_ms).max(stream.timestamp_bound());
+        let highest_ms = highest_timestamp(group, append.meta, now_ms).max(stream.timestamp_bound());
         append.highest_ms = Some(highest_ms);
         StreamHead::set_highest_timestamp(&mut meta, highest_ms);
         StreamHead::set_previous_count(&mut meta, stream.newest_count);
