@@ -100,6 +100,39 @@ fn a_stream_that_comes_and_goes_after_the_end_of_a_read_is_no_loss() {
 }
 
 #[test]
+fn a_prefix_reports_the_loss_in_a_new_stream_that_ends_like_an_earlier_one_of_its_name() {
+    let mut random = seeded();
+    let dev = Dev::start(1, &[SMALL_SEGMENTS]);
+    let input = format!("{}\n", "x".repeat(RECORD_BYTES)).repeat(RECORDS);
+    dev.run_with(&["append", "--stream", "s/kept"], input.as_bytes()).expect(0);
+
+    for (name, is_dropped) in [("s/dropped", true), ("s/trimmed", false)] {
+        let records: usize = random.random_range(1..5);
+        let fill = || _ = dev.run_with(&["append", "--stream", name], "a\n".repeat(records).as_bytes()).expect(0);
+        fill();
+        dev.run(&["stream", "drop", name]).expect(0);
+
+        let count = (RECORDS + 1).to_string();
+        let mut command = dev.command(&["read", "--prefix", "s/", "--follow", "--count", &count]);
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("starts");
+        let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
+        assert!(!stdout.fill_buf().expect("read").is_empty());
+
+        fill();
+        if is_dropped {
+            dev.run(&["stream", "drop", name]).expect(0);
+        } else {
+            dev.run(&["stream", "trim", name, "--before", &records.to_string()]).expect(0);
+        }
+        dev.run_with(&["append", "--stream", "s/last"], b"ends a read that misses the loss\n").expect(0);
+
+        assert!(stdout.lines().count() <= RECORDS, "{name}");
+        assert_eq!(wait_for_exit(&mut child, PATIENCE).code(), Some(4), "{name}");
+        dev.run(&["stream", "drop", "s/last"]).expect(0);
+    }
+}
+
+#[test]
 fn the_gaps_of_a_dropped_stream_are_no_loss() {
     let dev = Dev::start(1, &[SMALL_SEGMENTS]);
     for record in ["a\n", "b\n"] {

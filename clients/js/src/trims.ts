@@ -12,10 +12,12 @@ import type { Query } from "./requests.js";
 /** The fields with which a line names its partition or its stream. */
 export type Member = { partition?: number; stream?: string };
 
+type Report = Member & { stream_id?: number; to: number };
+
 export class KnownTrims {
   #isCollecting: boolean;
-  /** The first offset of each such partition or stream. */
-  readonly #firsts = new Map<number | string | undefined, number>();
+  /** The last report of each such partition or stream. */
+  readonly #reports = new Map<number | string | undefined, Report>();
 
   /**
    * Changes `query` so that the node reports the earlier trims. A read from offsets or from a time
@@ -27,9 +29,11 @@ export class KnownTrims {
     if (this.#isCollecting) Object.assign(query, { from: start === "start" ? 0 : start, skip_trimmed: "true" });
   }
 
-  isNews({ partition, stream, to }: Member & { to: number }): boolean {
-    const isKnown = this.#isCollecting || this.#firsts.get(partition ?? stream) === to;
-    this.#firsts.set(partition ?? stream, to);
+  isNews(report: Report): boolean {
+    const member = report.partition ?? report.stream;
+    const last = this.#reports.get(member);
+    const isKnown = this.#isCollecting || (last !== undefined && isSame(last, report));
+    this.#reports.set(member, report);
     return !isKnown;
   }
 
@@ -39,8 +43,14 @@ export class KnownTrims {
 
   onRecord({ partition, stream }: Member): void {
     this.#isCollecting = false;
-    this.#firsts.delete(partition ?? stream);
+    this.#reports.delete(partition ?? stream);
   }
+}
+
+/** A later stream of the same name has another id. Nodes of 0.1.8 send none. */
+function isSame(one: Report, other: Report): boolean {
+  const hasIds = one.stream_id !== undefined && other.stream_id !== undefined;
+  return one.to === other.to && (!hasIds || one.stream_id === other.stream_id);
 }
 
 /** Whether `query` reads a whole topic or a prefix. */

@@ -314,6 +314,12 @@ pub trait Feed: Send + 'static {
     fn trimmed_stream(&self) -> Option<&str> {
         None
     }
+
+    /// The id of the [`Feed::trimmed_stream`]. A client takes two reports with the same name,
+    /// offset and id for the same loss.
+    fn trimmed_stream_id(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// What a [`Feed`] yields: log entries, or news about the state of the subscription.

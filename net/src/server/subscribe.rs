@@ -50,7 +50,8 @@ pub(super) async fn serve<S: Service>(
             FeedItem::Trimmed { from, to } if feed.is_gap(from) => ItemHead::Gap { from, to },
             FeedItem::Trimmed { from, to } => match feed.trimmed_stream() {
                 Some(name) => {
-                    let item = [&ItemHead::StreamTrimmed { len: name.len(), to }.encode(), name.as_bytes()].concat();
+                    let head = ItemHead::StreamTrimmed { len: name.len(), to, id: feed.trimmed_stream_id() };
+                    let item = [&head.encode(), name.as_bytes()].concat();
                     send.write_chunk(item.into()).await?;
                     continue;
                 }

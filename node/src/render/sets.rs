@@ -67,11 +67,13 @@ impl Selection {
     }
 
     /// The JSON line that reports lost records in a read of several streams: `stream` was trimmed
-    /// up to the stream offset `to` before those records were read.
-    pub fn json_trimmed(&self, stream: &str, to: u64) -> String {
-        match self {
-            Selection::Topic(topic) => json!({"trimmed": {"partition": partition_of(topic, stream), "to": to}}),
-            _ => json!({"trimmed": {"stream": stream, "to": to}}),
+    /// up to the stream offset `to` before those records were read. Only a prefix can have several
+    /// streams of one name, so only its line has the `id`.
+    pub fn json_trimmed(&self, stream: &str, id: Option<u64>, to: u64) -> String {
+        match (self, id) {
+            (Selection::Topic(topic), _) => json!({"trimmed": {"partition": partition_of(topic, stream), "to": to}}),
+            (_, Some(id)) => json!({"trimmed": {"stream": stream, "stream_id": id, "to": to}}),
+            (_, None) => json!({"trimmed": {"stream": stream, "to": to}}),
         }
         .to_string()
     }

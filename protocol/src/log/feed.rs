@@ -105,8 +105,9 @@ pub enum ItemHead {
     /// and ends the stream.
     Failed { len: usize },
     /// Sent in a subscription to several streams when unread records of one stream were trimmed.
-    /// `to` is that stream's new first offset. The stream's name follows, in `len` bytes.
-    StreamTrimmed { len: usize, to: u64 },
+    /// `to` is that stream's new first offset. The stream's name follows, in `len` bytes. A node
+    /// of 0.1.8 sends no `id`.
+    StreamTrimmed { len: usize, to: u64, id: Option<u64> },
 }
 
 impl ItemHead {
@@ -122,7 +123,7 @@ impl ItemHead {
             ItemHead::CaughtUp { next_offset } => (5, 0, next_offset, 0),
             ItemHead::Done => (6, 0, 0, 0),
             ItemHead::Failed { len } => (7, len, 0, 0),
-            ItemHead::StreamTrimmed { len, to } => (8, len, to, 0),
+            ItemHead::StreamTrimmed { len, to, id } => (8, len, to, id.unwrap_or(0)),
         };
 
         let mut bytes = BytesMut::with_capacity(ITEM_BYTES);
@@ -161,7 +162,9 @@ impl ItemHead {
             6 => Ok(ItemHead::Done),
             7 if len <= MAX_MESSAGE_BYTES => Ok(ItemHead::Failed { len }),
             7 => Err("a failure is too long"),
-            8 if (1..=STREAM_NAME_BYTES_MAX).contains(&len) => Ok(ItemHead::StreamTrimmed { len, to: a }),
+            8 if (1..=STREAM_NAME_BYTES_MAX).contains(&len) => {
+                Ok(ItemHead::StreamTrimmed { len, to: a, id: (b > 0).then_some(b) })
+            }
             _ => Err("an item has an unknown tag"),
         }
     }
@@ -182,7 +185,8 @@ mod tests {
             ItemHead::CaughtUp { next_offset: u64::MAX },
             ItemHead::Done,
             ItemHead::Failed { len: 9 },
-            ItemHead::StreamTrimmed { len: 3, to: 4 },
+            ItemHead::StreamTrimmed { len: 3, to: 4, id: None },
+            ItemHead::StreamTrimmed { len: 3, to: 4, id: Some(5) },
         ];
         for head in heads {
             let bytes: [u8; ITEM_BYTES] = head.encode()[..].try_into().expect("a header has a fixed size");

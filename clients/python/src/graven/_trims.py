@@ -11,8 +11,8 @@ from ._results import Json
 class KnownTrims:
     def __init__(self) -> None:
         self._is_collecting = False
-        # The first offset of each such partition or stream.
-        self._firsts: dict[object, int] = {}
+        # The last report of each such partition or stream.
+        self._reports: dict[object, Json] = {}
 
     def request_earlier_in(self, query: Json) -> None:
         """Changes `query` so that the node reports earlier trims. A read from an offset or a time has missed them."""
@@ -23,8 +23,9 @@ class KnownTrims:
 
     def is_news(self, trimmed: Json) -> bool:
         member = _member(trimmed)
-        is_known = self._is_collecting or self._firsts.get(member) == trimmed["to"]
-        self._firsts[member] = trimmed["to"]
+        last = self._reports.get(member)
+        is_known = self._is_collecting or (last is not None and _is_same(last, trimmed))
+        self._reports[member] = trimmed
         return not is_known
 
     def on_position(self) -> None:
@@ -32,13 +33,19 @@ class KnownTrims:
 
     def on_record(self, line: Json) -> None:
         self._is_collecting = False
-        if self._firsts:
-            self._firsts.pop(_member(line), None)
+        if self._reports:
+            self._reports.pop(_member(line), None)
 
 
 def is_set(query: Json) -> bool:
     """Whether `query` reads a whole topic or a prefix."""
     return "prefix" in query or ("topic" in query and query.get("partition") is None)
+
+
+def _is_same(one: Json, other: Json) -> bool:
+    """A later stream of the same name has another id. Nodes of 0.1.8 send none."""
+    ids = {one.get("stream_id"), other.get("stream_id")} - {None}
+    return bool(one["to"] == other["to"]) and len(ids) <= 1
 
 
 def _member(fields: Json) -> object:

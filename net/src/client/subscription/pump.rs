@@ -316,9 +316,9 @@ impl Pump {
             ItemHead::Frame { len } => return Ok(self.frame(reader, len).await?.map(|item| (item, len))),
             ItemHead::Trimmed { from, to } => self.on_trim(from, to)?,
             ItemHead::Gap { from, to } => self.on_gap(from, to),
-            ItemHead::StreamTrimmed { len, to } => {
+            ItemHead::StreamTrimmed { len, to, id } => {
                 let stream = String::from_utf8_lossy(&reader.bytes(len).await?).into_owned();
-                self.place.trims.of_member(stream, to).map_err(End::Failed)?
+                self.place.trims.of_member(stream, id, to).map_err(End::Failed)?
             }
             ItemHead::Progress { next_offset } => {
                 self.place.position.maybe_pass(next_offset);

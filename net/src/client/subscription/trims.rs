@@ -22,8 +22,8 @@ pub(super) struct Trims {
     /// Whether the read's start still means "the first remaining record from there on".
     is_floating: bool,
     starts_at_time: bool,
-    /// The first offset of each stream of a set that was trimmed before the read began.
-    earlier: HashMap<String, u64>,
+    /// The id and the first offset of each stream of a set that was trimmed before the read began.
+    earlier: HashMap<String, (Option<u64>, u64)>,
 }
 
 impl Trims {
@@ -61,12 +61,16 @@ impl Trims {
     }
 
     /// The item for a trim of one stream of a set; `None` if it is no loss.
-    pub(super) fn of_member(&mut self, stream: String, to: u64) -> Result<Option<Item>, Failure> {
+    pub(super) fn of_member(&mut self, stream: String, id: Option<u64>, to: u64) -> Result<Option<Item>, Failure> {
         if self.is_floating {
-            self.earlier.insert(stream, to);
+            self.earlier.insert(stream, (id, to));
             return Ok(None);
         }
-        if self.earlier.get(&stream) == Some(&to) {
+        // A later stream of the same name may lose its records up to the same offset.
+        if let Some(&(earlier_id, earlier_to)) = self.earlier.get(&stream)
+            && earlier_to == to
+            && earlier_id.zip(id).is_none_or(|(earlier_id, id)| earlier_id == id)
+        {
             return Ok(None);
         }
 

@@ -222,7 +222,8 @@ impl RangeBody {
             return None;
         }
 
-        let missed = Missed { from: (!is_in_set).then_some(from), to, stream };
+        let missed =
+            Missed { from: (!is_in_set).then_some(from), to, stream, stream_id: self.feed.trimmed_stream_id() };
         let is_earlier = self.earlier_trims.as_ref().is_some_and(|trims| trims.contains(&missed));
         if is_earlier || self.reported.as_ref() == Some(&missed) {
             return None;

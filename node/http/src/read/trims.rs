@@ -20,6 +20,7 @@ pub(super) struct Missed {
     pub(super) to: u64,
     /// In a read of a topic or a prefix, the stream in which `to` counts.
     pub(super) stream: Option<String>,
+    pub(super) stream_id: Option<u64>,
 }
 
 impl Missed {
@@ -27,13 +28,13 @@ impl Missed {
     pub(super) fn of(failure: &Failure) -> Option<Missed> {
         let to = failure.number("first_offset").filter(|_| failure.code == ErrorCode::Trimmed)?;
         let stream = failure.json_details().get("stream").and_then(Value::as_str).map(str::to_owned);
-        Some(Missed { from: None, to, stream })
+        Some(Missed { from: None, to, stream, stream_id: failure.number("stream_id") })
     }
 
     /// The JSON of the line or event that tells the reader.
     pub(super) fn report(&self, selection: &Selection) -> String {
         match (&self.stream, self.from) {
-            (Some(stream), _) => selection.json_trimmed(stream, self.to),
+            (Some(stream), _) => selection.json_trimmed(stream, self.stream_id, self.to),
             (None, Some(from)) => json!({"trimmed": {"from": from, "to": self.to}}).to_string(),
             (None, None) => json!({"trimmed": {"to": self.to}}).to_string(),
         }
@@ -58,8 +59,8 @@ impl Missed {
 #[derive(Debug)]
 pub(super) struct EarlierTrims {
     pub(super) digest: TrimsDigest,
-    /// The first offset of each trimmed stream of which the response has had no record yet.
-    firsts: BTreeMap<String, u64>,
+    /// The id and first offset of each trimmed stream of which the response has had no record yet.
+    firsts: BTreeMap<String, (Option<u64>, u64)>,
     /// The log's end when the trims were listed. They all lie before it.
     end: u64,
 }
@@ -75,15 +76,15 @@ impl EarlierTrims {
 
         let mut firsts = BTreeMap::new();
         while let FeedItem::Trimmed { to, .. } = feed.next(1).await {
-            firsts.extend(feed.trimmed_stream().map(|stream| (stream.to_owned(), to)));
+            firsts.extend(feed.trimmed_stream().map(|stream| (stream.to_owned(), (feed.trimmed_stream_id(), to))));
         }
 
         let digest = digest(&[json!(firsts).to_string().as_bytes()]);
         Ok(EarlierTrims { digest: TrimsDigest { from, digest }, firsts, end })
     }
 
-    pub(super) fn contains(&self, Missed { stream, to, .. }: &Missed) -> bool {
-        stream.as_ref().and_then(|stream| self.firsts.get(stream)) == Some(to)
+    pub(super) fn contains(&self, Missed { stream, stream_id, to, .. }: &Missed) -> bool {
+        stream.as_ref().and_then(|stream| self.firsts.get(stream)) == Some(&(*stream_id, *to))
     }
 
     pub(super) fn on_record(&mut self, stream: &str) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use graven_frame::Frame;
 use graven_net::server::{Failure, Feed, FeedItem};
 use graven_protocol::stream_sets::StreamSet;
+use graven_replica::workers::streams::set::Loss;
 use graven_wal::LogReader;
 
 use super::drop_filter::DropFilter;
@@ -172,11 +173,20 @@ impl Feed for ClientFeed {
     }
 
     fn trimmed_stream(&self) -> Option<&str> {
-        if let OwnFeed::Set(feed) = &self.reader.own { feed.trimmed.as_deref() } else { None }
+        self.reader.last_loss().map(|loss| loss.stream.as_str())
+    }
+
+    fn trimmed_stream_id(&self) -> Option<u64> {
+        self.reader.last_loss().map(|loss| loss.id)
     }
 }
 
 impl Reader {
+    /// The loss that a read of a set has last reported.
+    fn last_loss(&self) -> Option<&Loss> {
+        if let OwnFeed::Set(feed) = &self.own { feed.trimmed.as_ref() } else { None }
+    }
+
     /// Reads the next item from the tail or with the reader's own cursor.
     async fn read_unfiltered(&mut self, max_bytes: usize) -> Result<Option<FeedItem>, Failure> {
         let tail = self.tail.as_mut();

@@ -174,10 +174,10 @@ async fn judge(read: &Read<'_>, position: ReadPosition, opened: &mut Opened<Clie
         }
         OwnFeed::Log(_) => None,
         OwnFeed::Stream(feed) => lost_in_stream(StreamOffset(from), feed.begins),
-        OwnFeed::Set(feed) => feed.first_loss().await?.map(|Loss { stream, to }| {
+        OwnFeed::Set(feed) => feed.first_loss().await?.map(|Loss { stream, id, to }| {
             let message =
                 format!("requested records were trimmed or dropped: those of the stream {stream:?} before offset {to}");
-            trimmed(message, to.0).with("stream", stream.as_str())
+            trimmed(message, to.0).with("stream", stream.as_str()).with("stream_id", id)
         }),
     };
     Ok(lost.map_or(Verdict::Whole, Verdict::Lost))

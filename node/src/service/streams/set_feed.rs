@@ -73,8 +73,8 @@ pub struct SetFeed {
     until: LogOffset,
     /// Whether the subscriber was told `CaughtUp` since its last record.
     has_sent_caught_up: bool,
-    /// The name of the stream to which the last [`FeedItem::Trimmed`] referred.
-    pub(crate) trimmed: Option<String>,
+    /// The loss that the last [`FeedItem::Trimmed`] reported.
+    pub(crate) trimmed: Option<Loss>,
     /// The stream whose last trimmed record was the newest, when the subscription began.
     pub(crate) last_trimmed: Option<Arc<Stream>>,
     charge: Option<BudgetCharge>,
@@ -189,7 +189,8 @@ impl Members {
             let is_named = |scope: &Scope| scope.allows(&stream.name, Access::Read);
             self.may_have(&stream.name) && (stream.is_derived || self.reach.scope().is_none_or(is_named))
         };
-        let loss = |stream: &DroppedStream| Loss { stream: stream.name.to_string(), to: stream.next_offset };
+        let loss =
+            |stream: &DroppedStream| Loss { stream: stream.name.to_string(), id: stream.id, to: stream.next_offset };
         Ok(drops.since(from, is_member).into_iter().map(loss).collect())
     }
 }
@@ -453,7 +454,7 @@ impl SetFeed {
             if !dropped.contains(&id) {
                 streams.push(joined);
             } else if stream.newest().offset() >= Some(self.cursor.next_offset()) {
-                self.cursor.add_loss(Loss { stream: stream.info.name.clone(), to: stream.next_offset() });
+                self.cursor.add_loss(Loss::of(&stream, stream.next_offset()));
             }
         }
         self.cursor.update(streams, self.horizon);
@@ -500,9 +501,8 @@ impl SetFeed {
 
     /// Returns the next item for the subscriber, if one is available without reading or waiting.
     fn ready(&mut self) -> Option<FeedItem> {
-        if let Some(Loss { stream, to }) = self.cursor.take_loss() {
-            self.trimmed = Some(stream);
-            return Some(FeedItem::Trimmed { from: 0, to: to.0 });
+        if let Some(loss) = self.cursor.take_loss() {
+            return Some(FeedItem::Trimmed { from: 0, to: self.trimmed.insert(loss).to.0 });
         }
 
         let before = self.delivered;

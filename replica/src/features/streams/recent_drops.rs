@@ -1,7 +1,7 @@
 //! The streams that were dropped last, for the readers of a prefix that had not read them yet.
 //!
 //! A dropped stream leaves no row, and the leader may free its records within seconds. So each node
-//! lists the name and the end of such streams. The list changes only the answers to readers.
+//! lists the name, id and end of such streams. The list changes only the answers to readers.
 //! Checkpoints have it from feature level 16 on: `snapshot/FORMAT.md`.
 
 use std::collections::HashSet;
@@ -16,7 +16,7 @@ use crate::shared_map::SharedMap;
 /// Maximum size of the list in a checkpoint: about 20,000 streams with short names.
 pub(crate) const RECENT_DROPS_BYTES_MAX: usize = 1 << 20;
 /// Upper bound of the size of a [`DroppedStream`] in a checkpoint, without its name.
-const NUMBERS_BYTES: usize = 23;
+const NUMBERS_BYTES: usize = 33;
 
 /// The dropped streams whose records were the newest. A clone is cheap.
 #[derive(Debug, Clone, Default)]
@@ -31,6 +31,8 @@ pub struct RecentDrops {
 pub struct DroppedStream {
     /// The stream's name.
     pub name: Arc<str>,
+    /// The stream's id.
+    pub id: u64,
     /// The stream offset after its last record.
     pub next_offset: StreamOffset,
     /// Whether it was a partition or a stream of dead letters, and not only named like one.
@@ -77,9 +79,10 @@ impl RecentDrops {
     /// Encodes the list for a checkpoint; `None` if it is empty.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        for (log_end, DroppedStream { name, next_offset, is_derived }) in self.by_end.iter() {
+        for (log_end, DroppedStream { name, id, next_offset, is_derived }) in self.by_end.iter() {
             put_varint(&mut out, log_end.0);
             put_varint(&mut out, next_offset.0);
+            put_varint(&mut out, *id);
             out.push(u8::from(*is_derived));
             put_text(name, &mut out);
         }
@@ -105,8 +108,9 @@ impl RecentDrops {
 fn read_stream(from: &mut Fields<'_>) -> Option<(LogOffset, DroppedStream)> {
     let log_end = LogOffset(from.varint_u64()?);
     let next_offset = StreamOffset(from.varint_u64()?);
+    let id = from.varint_u64()?;
     let &[flag @ 0..2] = from.bytes(1)? else { return None };
-    Some((log_end, DroppedStream { name: read_text(from)?.into(), next_offset, is_derived: flag == 1 }))
+    Some((log_end, DroppedStream { name: read_text(from)?.into(), id, next_offset, is_derived: flag == 1 }))
 }
 
 #[cfg(test)]
@@ -118,7 +122,8 @@ mod tests {
         let mut drops = RecentDrops::default();
         for nth in 1..=3000 {
             let name = format!("{:0500}", nth.min(2999)).into();
-            drops.add(LogOffset(nth * 10), DroppedStream { name, next_offset: StreamOffset(nth), is_derived: false });
+            let stream = DroppedStream { name, id: nth + 1, next_offset: StreamOffset(nth), is_derived: false };
+            drops.add(LogOffset(nth * 10), stream);
         }
 
         let drops = RecentDrops::decode(&drops.encode().expect("not empty")).expect("valid");
@@ -126,6 +131,7 @@ mod tests {
             |from| Vec::from_iter(drops.since(LogOffset(from), |_| true).iter().map(|found| found.next_offset.0));
         assert_eq!(ends(29_979), [2998, 3000], "a name is reported once");
         assert_eq!(ends(29_980), [3000]);
-        assert_eq!(ends(0)[0], 997);
+        assert_eq!(ends(0)[0], 1034);
+        assert_eq!(drops.since(LogOffset(29_980), |_| true)[0].id, 3001);
     }
 }

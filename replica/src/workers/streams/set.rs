@@ -90,8 +90,18 @@ impl Member {
 pub struct Loss {
     /// The stream's name.
     pub stream: String,
+    /// The stream's id, which tells it from other streams that have had its name.
+    pub id: u64,
     /// The stream offset after the lost records.
     pub to: StreamOffset,
+}
+
+impl Loss {
+    /// The loss of the unread records of `stream` before the offset `to`.
+    #[must_use]
+    pub fn of(stream: &Stream, to: StreamOffset) -> Loss {
+        Loss { stream: stream.info.name.clone(), id: stream.info.id, to }
+    }
 }
 
 impl SetCursor {
@@ -149,7 +159,7 @@ impl SetCursor {
         for member in self.members.extract_if(.., |member| is_dropped(member.joined.stream.info.id)) {
             let stream = &member.joined.stream;
             if member.cursor.is_some() || stream.newest() >= LogPosition::of(self.next) {
-                self.losses.push_back(Loss { stream: stream.info.name.clone(), to: stream.next_offset() });
+                self.losses.push_back(Loss::of(stream, stream.next_offset()));
             }
         }
     }
@@ -248,7 +258,7 @@ impl SetCursor {
                         found.push(append);
                     }
                 }
-                Merged::Trimmed { to, .. } => self.losses.push_back(Loss { stream: stream.info.name.clone(), to }),
+                Merged::Trimmed { to, .. } => self.losses.push_back(Loss::of(stream, to)),
                 Merged::Nothing => continue,
             }
             merge.add(number, cursor, stream);

@@ -172,7 +172,7 @@ impl Printer {
             cursors.note(0, stream, to);
         }
         if self.is_json() {
-            return self.out.line(&self.selection.json_trimmed(stream, to));
+            return self.out.line(&self.selection.json_trimmed(stream, None, to));
         }
         warn(format_args!("unread records of {stream:?} before its offset {to} were trimmed or dropped"));
         Ok(())

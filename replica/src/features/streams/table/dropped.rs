@@ -140,7 +140,7 @@ impl Streams {
 
         if let Some(newest) = before.newest().offset().filter(|_| before.appends() > 0) {
             let is_derived = self.was_derived(&before, topic.as_deref());
-            let stream = DroppedStream { name: before.name(), next_offset: before.next_offset(), is_derived };
+            let stream = DroppedStream { name: before.name(), id, next_offset: before.next_offset(), is_derived };
             self.recent_drops.add(before.log_end().unwrap_or(newest.next()), stream);
         }
         if before.partitions() > 1 {

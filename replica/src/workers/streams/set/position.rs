@@ -97,7 +97,7 @@ impl Position {
                 trimmed_end.is_none_or(|end| end > self.log_offset) && self.may_precede(entries, stream, found)?
             }
         };
-        Ok((cursor, is_lost.then(|| Loss { stream: stream.info.name.clone(), to })))
+        Ok((cursor, is_lost.then(|| Loss::of(stream, to))))
     }
 
     /// Whether the reader may not have passed the stream's previous record yet, judging by their

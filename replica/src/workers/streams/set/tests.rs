@@ -122,7 +122,8 @@ fn a_set_resumes_at_every_log_offset_and_reports_exactly_its_losses() {
             let wanted = || log.written[from.0 as usize..].iter().filter(|(_, stream, _)| stream != "other");
             let (seen, losses) = log.read(log.set(b_begins), (from, log.end()), max_bytes);
             assert!(seen.iter().eq(wanted().filter(|it| !is_trimmed(it))), "from {from}, b from {b_begins}: {seen:?}");
-            let lost = wanted().find(is_trimmed).map(|_| Loss { stream: "b".to_owned(), to: b_begins });
+            let lost = wanted().find(is_trimmed).map(|_| ("b", b_begins));
+            let losses = Vec::from_iter(losses.iter().map(|loss| (&*loss.stream, loss.to)));
             assert_eq!(losses, Vec::from_iter(lost), "from {from}, b from {b_begins}");
         }
     }
