@@ -62,8 +62,9 @@ impl KeyWatches {
     /// last call, and is `None` if some are not known. Looks at one page of them at most.
     pub(crate) fn publish<'a>(&self, revision: u64, changes: Option<impl Iterator<Item = &'a (u64, KeyChange)>>) {
         let mut state = lock(&self.0);
+        let before = state.revision;
         if changes.is_none() {
-            state.wake_all();
+            state.wake_all(before);
         }
 
         for (revision, change) in changes.into_iter().flatten() {
@@ -71,12 +72,11 @@ impl KeyWatches {
                 break;
             }
             state.wake_prefixes_of(&change.key);
-            state.revision = *revision;
 
             state.changes += 1;
             state.bytes += change.key.len() + change.value.as_ref().map_or(0, |value| value.len());
             if state.changes >= PAGE || state.bytes >= PAGE_BYTES {
-                state.wake_all();
+                state.wake_all(*revision);
             }
         }
         state.revision = revision;
@@ -84,9 +84,9 @@ impl KeyWatches {
 }
 
 impl State {
-    fn wake_all(&mut self) {
+    fn wake_all(&mut self, unchanged_upto: u64) {
         for wake in std::mem::take(&mut self.waiting).into_values() {
-            let _ = wake.set(self.revision);
+            let _ = wake.set(unchanged_upto);
         }
         self.changes = 0;
         self.bytes = 0;
@@ -97,6 +97,8 @@ impl State {
         earlier.next_back().map(|(prefix, _)| prefix)
     }
 
+    /// All watches that one call of [`KeyWatches::publish`] matches get the same revision, so that
+    /// they share one read of the changes.
     fn wake_prefixes_of(&mut self, key: &str) {
         let mut rest = key;
         while let Some(closest) = self.last_prefix_upto(rest) {
@@ -190,6 +192,14 @@ mod tests {
         let by_checkpoint = watches.wait("mine");
         watches.publish(2000, None::<std::iter::Empty<_>>);
         assert_eq!((is_woken(&by_checkpoint), by_checkpoint.unchanged_upto()), (true, 1026));
+    }
+
+    #[test]
+    fn the_watches_of_one_batch_go_on_from_the_same_revision() {
+        let watches = KeyWatches::new(7);
+        let waits = ["a", "b"].map(|prefix| watches.wait(prefix));
+        publish(&watches, 7, &["a", "b"], 1);
+        assert_eq!(waits.each_ref().map(Waiting::unchanged_upto), [7, 7]);
     }
 
     #[test]
