@@ -9,7 +9,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind};
+use graven_frame::{
+    Body, Chain, Frame, Group, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec, Kind, RecordRef,
+};
 use graven_net::server::{ErrorCode, Failure, FeedItem};
 use graven_protocol::streams::StreamHeadRef;
 use graven_replica::StreamOffset;
@@ -95,11 +97,11 @@ fn has_dropped(frame: &Frame, dropped: &DroppedRecords) -> bool {
 }
 
 /// The visible records of an append, counted from its first record; `None` if all are visible.
-fn visible_in(group: &Group, dropped: &DroppedRecords) -> Option<Vec<Range<u64>>> {
-    let id = stream_of(group.header().fence).filter(|id| dropped.is_dropped(*id))?;
+fn visible_in(header: &GroupHeader, first: &RecordRef<'_>, dropped: &DroppedRecords) -> Option<Vec<Range<u64>>> {
+    let id = stream_of(header.fence).filter(|id| dropped.is_dropped(*id))?;
     // An old append's fencing token may look like a stream id, but then there is no stream header.
-    let first = StreamOffset(StreamHeadRef::decode(&group.first_record().borrowed_meta())?.number);
-    let inherited = dropped.inherited(id, first..first.saturating_add(group.header().count.into()));
+    let first = StreamOffset(StreamHeadRef::decode(&first.borrowed_meta())?.number);
+    let inherited = dropped.inherited(id, first..first.saturating_add(header.count.into()));
     Some(inherited.into_iter().map(|range| range.start.since(first)..range.end.since(first)).collect())
 }
 
@@ -107,10 +109,10 @@ fn visible_in(group: &Group, dropped: &DroppedRecords) -> Option<Vec<Range<u64>>
 pub(crate) fn visible_offsets(frame: &Frame, dropped: &DroppedRecords) -> Result<Vec<Range<u64>>, Failure> {
     let mut at = frame.header().base_offset;
     let mut offsets = Vec::new();
-    for group in frame.groups() {
-        let group = group.map_err(damaged)?;
-        let end = at + u64::from(group.header().count);
-        match visible_in(&group, dropped) {
+    for start in frame.group_starts() {
+        let (header, first) = start.map_err(damaged)?;
+        let end = at + u64::from(header.count);
+        match visible_in(&header, &first, dropped) {
             None => offsets.push(at..end),
             Some(parts) => offsets.extend(parts.into_iter().map(|part| at + part.start..at + part.end)),
         }
@@ -121,6 +123,11 @@ pub(crate) fn visible_offsets(frame: &Frame, dropped: &DroppedRecords) -> Result
 
 /// Splits `frame` into one new frame for each run of visible records.
 fn visible_parts(frame: &Frame, dropped: &DroppedRecords) -> Result<Vec<Frame>, Failure> {
+    // A huge append fills its frame, and passing over its records would hold the port's thread.
+    if visible_offsets(frame, dropped)?.is_empty() {
+        return Ok(Vec::new());
+    }
+
     let mut runs: Vec<Run> = Vec::new();
     let mut add = |at: u64, group: &Group| match runs.last_mut() {
         Some(run) if run.base_offset + u64::from(run.count) == at => run.push(group),
@@ -130,7 +137,7 @@ fn visible_parts(frame: &Frame, dropped: &DroppedRecords) -> Result<Vec<Frame>, 
     let mut at = frame.header().base_offset;
     for group in frame.groups() {
         let group = group.map_err(damaged)?;
-        match visible_in(&group, dropped) {
+        match visible_in(group.header(), &group.first_record(), dropped) {
             None => add(at, &group),
             Some(parts) => {
                 for part in parts {

@@ -199,15 +199,14 @@ fn appends_in(frames: &[Frame], from: LogOffset) -> Result<(Vec<Append>, LogOffs
     let mut next = from;
     for frame in frames.iter().filter(|frame| frame.header().kind == Kind::Records) {
         next = LogOffset(frame.header().base_offset);
-        for group in frame.groups() {
-            let group = group.map_err(|cause| Failure::unknown(ErrorCode::Damaged, cause.to_string()))?;
-            let count = u64::from(group.header().count);
+        for start in frame.group_starts() {
+            let (header, first) = start.map_err(|cause| Failure::unknown(ErrorCode::Damaged, cause.to_string()))?;
+            let count = u64::from(header.count);
             // An append's fence field also carries the stream id. But an old append may have a real
             // fencing token that looks like a stream id, so also require a valid `StreamHead`.
-            let head = group.records().next().and_then(|record| StreamHead::decode(&record.meta()));
-            let first = head.map(|(head, _)| StreamOffset(head.number));
+            let first = StreamHead::decode(&first.meta()).map(|(head, _)| StreamOffset(head.number));
             let offsets = first.map(|first| first..first.saturating_add(count));
-            let stream = stream_of(group.header().fence).zip(offsets);
+            let stream = stream_of(header.fence).zip(offsets);
             if next + count > from {
                 appends.push(Append { offset: next, timestamp_ms: frame.header().timestamp_ms, stream });
             }

@@ -18,6 +18,7 @@ use graven_protocol::transactions::PackedRecords;
 
 use crate::codec::Fields;
 use crate::features::streams::schedule::Key;
+use crate::features::streams::survey::survey;
 use crate::features::streams::table::Stream;
 
 const VERSION: u8 = 1;
@@ -133,7 +134,8 @@ impl<'a> Deliveries<'a> {
     }
 
     pub(crate) fn finish(self) -> Vec<Group> {
-        self.appends.into_iter().map(|(partition, builder)| finish(builder, &self.partitions[partition])).collect()
+        let groups = self.appends.into_iter().map(|(partition, builder)| finish(builder, &self.partitions[partition]));
+        groups.inspect(|group| _ = survey(group)).collect()
     }
 }
 
