@@ -85,6 +85,7 @@ impl KeyWrite {
 pub struct Change {
     pub key: String,
     /// The new value; `None` deletes the key.
+    #[serde(with = "serde_bytes")]
     pub value: Option<Vec<u8>>,
     /// The key's required revision; 0 if the key must not exist, `None` for an unconditional
     /// change.

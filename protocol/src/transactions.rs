@@ -83,7 +83,7 @@ pub enum Line {
 /// Records packed into one buffer. Each record is stored as its metadata and its payload, with
 /// their lengths as varints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PackedRecords(Vec<u8>);
+pub struct PackedRecords(#[serde(with = "serde_bytes")] Vec<u8>);
 
 impl PackedRecords {
     /// Packs the records of one append.

@@ -281,7 +281,9 @@ pub struct WorkRecord {
     pub timestamp: u64,
     /// The delivery attempt, from 1: the record's number of failures plus one.
     pub attempt: u32,
+    #[serde(with = "serde_bytes")]
     pub meta: Vec<u8>,
+    #[serde(with = "serde_bytes")]
     pub payload: Vec<u8>,
 }
 
