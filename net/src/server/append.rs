@@ -28,9 +28,10 @@ use crate::framing::append_io::{StreamReader, StreamWriter};
 use crate::framing::chunk_queue::{ChunkQueue, body_for, peek};
 use crate::task;
 
-/// The largest append that is validated on the stream's thread. That takes about two milliseconds
-/// if its records are empty. The budget of bytes limits how many larger ones take a thread.
+/// The largest append that is validated on the stream's thread, which takes about a millisecond.
+/// The budget of bytes limits how many larger ones take a thread.
 const INLINE_BYTES_MAX: usize = 2 << 20;
+const INLINE_RECORDS_MAX: usize = 1 << 16;
 
 /// State shared by the append streams of one connection.
 pub(super) struct AppendContext {
@@ -229,8 +230,9 @@ async fn read_groups<S: Service>(
 
         let Some(parts) = read_group(&mut chunks, &mut recv, &context.window, len).await? else { return Ok(()) };
         let limit = context.max_record_bytes;
+        let count = peek_count(&parts);
         let validate = move || parse(parts, crc).map(|group| (too_large(&group, limit), group));
-        let Some(validated) = beside_if_large(len, validate).await else { return Ok(()) };
+        let Some(validated) = beside_if_large(len, count, validate).await else { return Ok(()) };
         let (oversized, group) = validated?;
 
         position += 1;
@@ -248,10 +250,17 @@ async fn read_groups<S: Service>(
     }
 }
 
-/// Runs `work` on the records of an append of `len` bytes, for a large one on another thread.
+/// Runs `work` on an append of `len` bytes and `count` records, for a large one on another thread.
 /// `None` if the runtime is stopping.
-async fn beside_if_large<T: Send + 'static>(len: usize, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    if len <= INLINE_BYTES_MAX { Some(work()) } else { task::spawn_blocking(work).await.ok() }
+async fn beside_if_large<T: Send + 'static>(
+    len: usize,
+    count: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    if len <= INLINE_BYTES_MAX && count <= INLINE_RECORDS_MAX {
+        return Some(work());
+    }
+    task::spawn_blocking(work).await.ok()
 }
 
 /// Hands a valid append to the service. Waits while the service's queue is full.
@@ -261,7 +270,8 @@ async fn submit<S: Service>(service: &S, context: &AppendContext, mut group: Gro
         // The append may be the retry of one that a leader with other rules has stored. Only the
         // service can tell, so it gets a placeholder.
         Err(Rejection::Failed(failure)) => {
-            let replace = beside_if_large(group.body().len(), move || unstorable(&group));
+            let count = group.header().count as usize;
+            let replace = beside_if_large(group.body().len(), count, move || unstorable(&group));
             let Some(placeholder) = replace.await else { return };
             group = placeholder;
             reply = reply.refuse_with(failure);
@@ -328,10 +338,13 @@ async fn read_group(
 
 /// Decodes an append and verifies its checksum. The error is a message for the user.
 pub(crate) fn parse(parts: Vec<Bytes>, crc: u32) -> Result<Group, FrameError> {
-    // Peeks at the record count in bytes 4..8 of the header. The count is not verified here, and
-    // only decides whether the chunks are copied into one buffer.
-    let count = peek::<8>(&parts).map_or(0, |head| u32::from_le_bytes([head[4], head[5], head[6], head[7]]));
-    Group::parse_checked(body_for(parts, count as usize), crc)
+    let count = peek_count(&parts);
+    Group::parse_checked(body_for(parts, count), crc)
+}
+
+/// The number of records that an append claims in its header. It is not verified yet.
+fn peek_count(parts: &[Bytes]) -> usize {
+    peek::<8>(parts).map_or(0, |head| u32::from_le_bytes([head[4], head[5], head[6], head[7]])) as usize
 }
 
 /// The size of the first record that exceeds `limit`; `None` if all records fit.

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use graven_net::server::{ErrorCode, Failure};
-use graven_node::handle::{Admitted, Budget, BudgetCharge};
+use graven_node::handle::{Admitted, Budget, BudgetCharge, Pace};
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
@@ -184,8 +184,10 @@ impl BodyBudget {
 
         let mut first = Bytes::new();
         let mut more = BytesMut::new();
+        let mut pace = Pace::new(RECEIVED_AT_ONCE);
         let began = Instant::now();
         loop {
+            pace.maybe_yield().await;
             let received = first.len() + more.len();
             let earned = Duration::from_secs((received / BYTES_PER_SECOND_MIN) as u64);
             let until = (began + STALL_MAX + earned).min(Instant::now() + STALL_MAX);
@@ -214,6 +216,9 @@ impl BodyBudget {
             if first.is_empty() && more.is_empty() {
                 first = data;
             } else {
+                pace.add(data.len());
+                more.reserve((declared as usize).saturating_sub(more.len()));
+                make_room(&mut more, received, limit);
                 more.extend_from_slice(&std::mem::take(&mut first));
                 more.extend_from_slice(&data);
             }
@@ -245,6 +250,8 @@ impl BodyBudget {
                     return Err(limit.exceeded());
                 }
                 self.reserve(reservation, compressed.len() + out.len() + read).await?;
+                let len = out.len() + read;
+                make_room(&mut out, len, limit);
                 out.extend_from_slice(&piece[..read]);
                 // Yields, so that a long decompression does not stall the other requests on this
                 // thread.
@@ -272,6 +279,14 @@ impl BodyBudget {
     }
 }
 
+/// Gives a large `body` that outgrows its buffer room for its whole `limit`, because growing again
+/// would copy it in one step. Room that is never written takes no memory.
+fn make_room(body: &mut BytesMut, len: usize, limit: BodyLimit) {
+    if len > body.capacity().max(COPIED_BYTES_MAX) {
+        body.reserve(limit.bytes - body.len());
+    }
+}
+
 /// Whether `Content-Encoding` is gzip. Any other encoding is an error.
 fn is_gzip(parts: &Parts) -> Result<bool, HttpError> {
     let values = parts.headers.get_all(CONTENT_ENCODING).iter().map(|value| value.to_str().unwrap_or("?"));
@@ -288,6 +303,10 @@ fn is_gzip(parts: &Parts) -> Result<bool, HttpError> {
     }
 }
 
+/// Number of bytes of a request body that are received before the task yields to other tasks.
+const RECEIVED_AT_ONCE: usize = 256 << 10;
+/// The largest body that is copied when its buffer grows.
+const COPIED_BYTES_MAX: usize = 1 << 20;
 /// Number of bytes of a request body that are decompressed before the task yields to other tasks.
 const DECOMPRESSED_AT_ONCE: usize = 64 << 10;
 /// Memory for request bodies is reserved in units of this size.

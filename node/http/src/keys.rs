@@ -230,7 +230,10 @@ async fn list(by: &Admitted, path: String, mut query: Query) -> Result<Response<
 
             let left = left.saturating_sub(page.items.len());
             let next = match page.next.filter(|_| left > 0) {
-                Some(range) => Some(by.keys(&range).await.map_err(|failure| BodyError(failure.message))),
+                Some(range) => {
+                    tokio::task::yield_now().await;
+                    Some(by.keys(&range).await.map_err(|failure| BodyError(failure.message)))
+                }
                 None => None,
             };
             Some((Ok(Bytes::from(lines)), (next, left)))

@@ -26,6 +26,8 @@ use crate::topics::check_not_grown;
 
 /// How long a live read of the log passes over a gap without telling its position.
 const GAP_SILENCE_MAX: Duration = Duration::from_secs(1);
+/// More bytes of records are encoded on another thread. Their text can be six times as long.
+const INLINE_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadBounds {
@@ -259,8 +261,8 @@ impl RangeBody {
     }
 
     /// Encodes the records of `frames` that are within the limits, and moves the position.
-    fn encode(&mut self, frames: Vec<Frame>) -> Result<Vec<u8>, BodyError> {
-        let RangeBody { feed, position, limits, format, selection, earlier_trims, earlier_tombstones, .. } = self;
+    async fn encode(&mut self, frames: Vec<Frame>) -> Result<Vec<u8>, BodyError> {
+        let RangeBody { feed, position, limits, format, selection, earlier_trims, .. } = self;
         earlier_trims.take_if(|trims| !trims.are_ahead(position.next));
 
         let encode_all = |frames| {
@@ -277,22 +279,26 @@ impl RangeBody {
             return Ok(events);
         }
 
-        let mut out = Vec::new();
-        each_record(frames, position.next, |record| {
-            if limits.take(record.offset, record.timestamp) {
-                format.write(record, selection, &mut out);
-                position.next = record.offset + 1;
+        let mut encoder = Encoder {
+            position: *position,
+            limits: *limits,
+            format: *format,
+            selection: selection.clone(),
+            earlier_trims: earlier_trims.take(),
+            earlier_tombstones: self.earlier_tombstones,
+        };
+        let bytes: usize = frames.iter().map(Frame::encoded_len).sum();
+        let encode = move || (encoder.encode(frames), encoder);
+        let (out, encoder) = if bytes <= INLINE_BYTES_MAX {
+            encode()
+        } else {
+            self.by.node.compute(bytes, encode).await.map_err(|failure| BodyError(failure.message))?
+        };
 
-                // A reader that reconnects with a record's bare id would fail at the earlier trims.
-                if let (Some(trims), Some((stream, _))) = (earlier_trims.as_mut(), record.stream) {
-                    trims.on_record(stream);
-                    write_position(*position, Some(trims), *earlier_tombstones, &mut out);
-                }
-            } else if record.timestamp < limits.since_ms {
-                position.next = record.offset + 1;
-            }
-        })?;
-        Ok(out)
+        self.position = encoder.position;
+        self.limits = encoder.limits;
+        self.earlier_trims = encoder.earlier_trims;
+        out
     }
 
     /// Whether the read is complete, given that the feed has no more records before `next`.
@@ -315,6 +321,38 @@ impl RangeBody {
         let is_needed = self.has_events() && !has_advanced;
         self.position.next = self.limits.until.take_if(|_| is_needed)?;
         Some(self.position_event().into())
+    }
+}
+
+/// The state of a response that encoding needs and changes. It can move to another thread.
+struct Encoder {
+    position: Position,
+    limits: ReadBounds,
+    format: Format,
+    selection: Selection,
+    earlier_trims: Option<EarlierTrims>,
+    earlier_tombstones: RemovedTombstones,
+}
+
+impl Encoder {
+    fn encode(&mut self, frames: Vec<Frame>) -> Result<Vec<u8>, BodyError> {
+        let Encoder { position, limits, format, selection, earlier_trims, earlier_tombstones } = self;
+        let mut out = Vec::new();
+        each_record(frames, position.next, |record| {
+            if limits.take(record.offset, record.timestamp) {
+                format.write(record, selection, &mut out);
+                position.next = record.offset + 1;
+
+                // A reader that reconnects with a record's bare id would fail at the earlier trims.
+                if let (Some(trims), Some((stream, _))) = (earlier_trims.as_mut(), record.stream) {
+                    trims.on_record(stream);
+                    write_position(*position, Some(trims), *earlier_tombstones, &mut out);
+                }
+            } else if record.timestamp < limits.since_ms {
+                position.next = record.offset + 1;
+            }
+        })?;
+        Ok(out)
     }
 }
 
@@ -385,7 +423,7 @@ impl ChunkSource for RangeBody {
 
             match item {
                 FeedItem::Frames(frames) => {
-                    out = match self.encode(frames) {
+                    out = match self.encode(frames).await {
                         Ok(out) => out,
                         Err(cause) => return Some(Err(cause)),
                     };
