@@ -57,6 +57,29 @@ def a_resumed_read_fails_only_for_trims_since_its_start(case: Case) -> None:
 
 
 @scenario
+def a_prefix_tells_a_new_stream_from_an_earlier_one_of_its_name(case: Case) -> None:
+    proxy, client = case.proxied()
+    direct = case.client()
+    direct.stream(case.name).append("first")
+    direct.stream(case.name).append(LARGE)
+
+    def come_and_go() -> None:
+        direct.stream(f"{case.name}-brief").append("gone")
+        case.cluster.run("stream", "drop", f"{case.name}-brief")
+
+    come_and_go()
+    proxy.cut_after = CUT_BYTES
+    read = client.prefix(case.name).read(follow=True)
+    assert next(read).text == "first"
+    wait_for("the cut", lambda: proxy.faults)
+
+    come_and_go()
+    proxy.cut_after = None
+    with raises("trimmed"):
+        next(read)
+
+
+@scenario
 def a_topic_is_not_read_as_a_stream(case: Case) -> None:
     proxy, client = case.proxied()
     direct = case.client()
