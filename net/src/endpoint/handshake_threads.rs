@@ -162,6 +162,5 @@ impl AsyncTimer for MovableTimer {
     }
 }
 
-/// Maximum number of handshake threads: one for QUIC and one for TCP. Each transport starts at most
-/// one handshake per millisecond, which one thread can handle.
+/// Maximum number of handshake threads: one for QUIC and one for TCP.
 const THREADS_MAX: usize = 2;

@@ -54,11 +54,9 @@ fn compare_with_the_source(document: &Value) {
     }
 
     let readers = [".take(\"", ".number(\"", ".parsed(\"", ".size(\"", "query, \"", "with_bytes(parts, \""];
-    let mut read = literals(&code, &readers);
     // `number` also reads the details of errors.
-    for detail in literals(&code, &["failure.number(\""]) {
-        read.remove(detail);
-    }
+    let code = code.replace("failure.number(", "");
+    let mut read = literals(&code, &readers);
     read.extend(["lastEventId", "verbose"]);
     assert_eq!(parameters(document), read, "the parameters in openapi.json, and those in the source");
 

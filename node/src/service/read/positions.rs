@@ -242,7 +242,8 @@ pub(crate) fn lost_in_stream_since(stream: &Stream, ms: u64, from: StreamOffset)
 /// Like [`lost_in_stream_since`], for the streams of a topic or a prefix.
 pub(crate) fn lost_in_set_since<'a>(streams: impl IntoIterator<Item = &'a Arc<Stream>>, ms: u64) -> Option<Failure> {
     streams.into_iter().find_map(|stream| {
-        Some(lost_in_stream_since(stream, ms, StreamOffset::ZERO)?.with("stream", stream.info.name.as_str()))
+        let failure = lost_in_stream_since(stream, ms, StreamOffset::ZERO)?;
+        Some(failure.with("stream", stream.info.name.as_str()).with("stream_id", stream.info.id))
     })
 }
 
