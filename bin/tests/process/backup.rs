@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 
 use crate::bare_cluster::{Bare, can_trace, lines, works};
-use crate::common::{Dev, Done, connect, finish, free_base_port, graven, now_ms, run, wait_for};
+use crate::common::{Dev, Done, connect, finish, free_base_port, graven, now_ms, run, until_taken, wait_for};
 use crate::load::Load;
 
 /// Makes a hundred segments from a few megabytes.
@@ -195,7 +195,7 @@ fn names_go_on_meaning_their_snapshots_though_they_change_while_the_log_is_copie
     put("gone", "10", b"dropped");
     let temp = tempfile::tempdir().expect("a temporary directory");
     let (copying, backup) = stopped_backup(&dev.client, temp.path());
-    put("a", "80", b"");
+    until_taken(|| dev.run(&["snapshot", "put", "a", "--offset", "80", "--allow-empty"]));
     dev.run(&["snapshot", "drop", "gone"]).expect(0);
     dev.run_with(&["append"], b"later\n").expect(0);
     assert!(!backup.exists(), "it stands still");
