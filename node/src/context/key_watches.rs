@@ -182,7 +182,7 @@ mod tests {
         let by_count = watches.wait("mine");
         publish(&watches, 0, &["other"; PAGE - 1], 1);
         assert!(!is_woken(&by_count));
-        publish(&watches, 1023, &["other", "mine"], 1);
+        publish(&watches, 1023, &["other"; 2], 1);
         assert_eq!((is_woken(&by_count), by_count.unchanged_upto()), (true, 1024));
 
         let by_bytes = watches.wait("mine");
