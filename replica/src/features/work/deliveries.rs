@@ -3,7 +3,7 @@
 //! Commands run on the protocol thread, and the leader tries each on a clone of its queue. So
 //! clones share their records, and a command finds the records that concern it without a scan.
 //!
-//! The indexes are derived from the records by [`Deliveries::index_keys`]. They are in no
+//! The indexes are derived from the records by `Deliveries::index_keys`. They are in no
 //! checkpoint, and take no part in comparisons.
 
 use std::collections::BTreeMap;
