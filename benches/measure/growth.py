@@ -99,8 +99,8 @@ def measure_costs(bench: Bench, cluster: Cluster, figures: Figures, size: str, m
 
     middle = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(middle_ms // 1000))
     # The two reads use different streams, so that one does not fill a cache for the other.
-    figures.add(f"{size} first", read_ms(cluster, "", "start"))
-    figures.add(f"{size} search", read_ms(cluster, "/1", f"@{middle}"))
+    figures.add(f"{size} first", read_ms(cluster, 0, "start"))
+    figures.add(f"{size} search", read_ms(cluster, 1, f"@{middle}"))
     figures.add(f"{size} idle", idle_ms_per_second(cluster.pids[0], 1))
     figures.add(f"{size} append", cluster.measure(f"{callers(1, 1)} --seconds 1")["p50_us"])
 
@@ -110,13 +110,13 @@ def measure_costs(bench: Bench, cluster: Cluster, figures: Figures, size: str, m
     cluster.stop()
 
 
-def read_ms(cluster: Cluster, partition: str, start: str) -> float:
+def read_ms(cluster: Cluster, partition: int, start: str) -> float:
     """The median time until one record arrives, over one stream of each writer."""
     times_ms = []
     with closing(http.client.HTTPConnection("127.0.0.1", cluster.http_port, timeout=PATIENCE_S)) as connection:
         for writer in range(WRITERS):
             begun = time.monotonic()
-            connection.request("GET", f"/v1/log?stream=t{writer}{partition}&from={start}&count=1")
+            connection.request("GET", f"/v1/log?topic=t{writer}&partition={partition}&from={start}&count=1")
             answer = connection.getresponse().read()
             times_ms.append(1000 * (time.monotonic() - begun))
 
