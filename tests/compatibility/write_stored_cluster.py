@@ -53,6 +53,7 @@ KAFKA_AUDIT_AND_ARCHIVE = 8
 TRANSACTIONS = 10
 COMPACTION = 11
 HTTP_SESSIONS = 13
+LOSSES = 16
 
 
 def kafka(api: str, **fields: Any) -> str:
@@ -148,6 +149,8 @@ class Writer:
             self.fill_transactions(phase)
         if self.level >= COMPACTION:
             self.fill_compacted(phase)
+        if self.level >= LOSSES:
+            self.fill_losses(phase)
 
     def fill_log(self, phase: str) -> None:
         first, end = self.append()
@@ -316,6 +319,16 @@ class Writer:
         for key, text in (("ann", "Oslo"), ("bob", "Rome"), ("ann", "Paris")):
             self.do(f"graven append --stream {phase}/table --format json", json.dumps({"key": key, "text": text}))
         self.note_stream(f"{phase}/table", "unarchived")
+
+    def fill_losses(self, phase: str) -> None:
+        """These reads fail only if the nodes remember a drop, or the time of a trim."""
+        _, end = self.append()
+        self.do(f"graven append --stream {phase}/unread/dropped", RECORDS)
+        self.do(f"graven stream drop {phase}/unread/dropped")
+        self.note(f"graven read --prefix {phase}/unread/ --from {end}")
+
+        self.note(f"graven read --stream {phase}/kept --from @2000-01-01T00:00:00Z")
+        self.note("graven read --from @2000-01-01T00:00:00Z --count 1")
 
     def fill_segments(self, count: int, options: str = "") -> None:
         for _ in range(2 * count):
