@@ -177,9 +177,10 @@ def measure_features(bench: Bench, _: Peers, figures: Figures) -> None:
                 for name, load in in_turn(number, [("library", callers(64, 64)), ("http", "http --batch 1")]):
                     with figures.attempt(name):
                         figures.add(name, cluster.measure(f"{load} {seconds}")["records_per_second"])
-        found = bench.measure(f"stream --dev --streams {bench.size(10_000, 100)} {seconds}")
-        figures.add("any stream", found["any_stream_per_s"])
-        figures.add("one stream", found["one_stream_per_s"])
+        for _round in range(bench.rounds):
+            found = bench.measure(f"stream --dev --streams {bench.size(10_000, 100)} {seconds}")
+            figures.add("any stream", found["any_stream_per_s"])
+            figures.add("one stream", found["one_stream_per_s"])
 
 
 def render_features(figures: Figures) -> str:
