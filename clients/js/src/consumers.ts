@@ -75,7 +75,7 @@ export class StoringReader {
         signal.throwIfAborted();
         const deliveredAt = performance.now();
         const result = handler(input as never);
-        const outcome = result === undefined ? undefined : await result;
+        const outcome = result === undefined ? undefined : await Promise.resolve(result);
         if (typeof outcome === "object") await finishWork(outcome);
 
         this.#onDone();
