@@ -321,7 +321,7 @@ class Writer:
         self.note_stream(f"{phase}/table", "unarchived")
 
     def fill_losses(self, phase: str) -> None:
-        """These reads fail only if the nodes remember a drop, or the time of a trim."""
+        """Notes reads that must fail with `trimmed`: across a dropped stream, and from a time before a trim."""
         _, end = self.append()
         self.do(f"graven append --stream {phase}/unread/dropped", RECORDS)
         self.do(f"graven stream drop {phase}/unread/dropped")

@@ -3,8 +3,8 @@
 //! Commands run on the protocol thread, and the leader tries each on a clone of its queue. So
 //! clones share their records, and a command finds the records that concern it without a scan.
 //!
-//! The indexes are derived from the records by `Deliveries::index_keys`. They are in no
-//! checkpoint, and take no part in comparisons.
+//! The indexes are derived from the records by `Deliveries::index_keys`. They are not stored in
+//! checkpoints, and equality ignores them.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
