@@ -497,6 +497,20 @@ mod tests {
         );
     }
 
+    /// serde_json parses the string under this key as JSON again.
+    #[test]
+    fn changes_that_nest_json_within_strings_are_refused_without_a_stack_overflow() {
+        let mut value = "1".to_owned();
+        for _ in 0..100 {
+            let arrays = format!("{}{value}{}", "[".repeat(120), "]".repeat(120));
+            let escaped = arrays.replace('\\', "\\u005c").replace('"', "\\u0022");
+            value = format!(r#"{{"$serde_json::private::RawValue":"{escaped}"}}"#);
+        }
+
+        let error = parse_changes(format!(r#"{{"key":"k","value":{value}}}"#).as_bytes()).expect_err("no change");
+        assert!(error.starts_with("line 1 "), "{error}");
+    }
+
     #[test]
     fn payloads_in_hexadecimal() {
         let mut out = Vec::new();
