@@ -62,7 +62,7 @@ def check_partitioner(test: Any) -> None:
         test.cluster.graven("append", "--topic", topics[1], "--format", "json", text="\n".join(lines))
         post(test, f"topic={topics[2]}", lines)
         for index in range(count):
-            options = ["--partition", str(index), "--format", "json"]
-            reads = [test.cluster.graven("read", "--topic", topic, *options) for topic in topics]
+            partition = ["--partition", str(index), "--format", "json"]
+            reads = [test.cluster.graven("read", "--topic", topic, *partition) for topic in topics]
             by_java, *others = [[json.loads(line)["key"] for line in read] for read in reads]
             equal(others, [by_java] * 2, f"the keys in partition {index} of {count}")
