@@ -15,8 +15,9 @@ use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{StreamAttributes, StreamInfo};
 use graven_protocol::work::{CursorInfo, WorkRecord};
 use serde::Serialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
+use self::transactions::parse_change;
 use crate::config::{parse_duration, parse_size};
 
 pub mod input;
@@ -289,28 +290,6 @@ pub fn parse_changes(lines: &[u8]) -> Result<Vec<Change>, String> {
         .collect()
 }
 
-fn parse_change(line: &[u8]) -> Result<Change, String> {
-    let mut fields: Map<String, Value> = serde_json::from_slice(line).map_err(|cause| {
-        format!("is not a JSON object ({})", text_file::encoding_problem(line).unwrap_or_else(|| cause.to_string()))
-    })?;
-    let Some(Value::String(key)) = fields.remove("key") else { return Err("has no string \"key\"".to_owned()) };
-
-    let change = match (fields.remove("value"), fields.remove("base64")) {
-        (Some(Value::String(text)), None) => Change::put(key, text),
-        (Some(Value::Null), None) => Change::delete(key),
-        (None, Some(Value::String(text))) => {
-            Change::put(key, STANDARD.decode(text).map_err(|cause| format!("has invalid base64 ({cause})"))?)
-        }
-        _ => return Err("needs either \"value\", a string or null to delete the key, or \"base64\"".to_owned()),
-    };
-    let change = match fields.remove("if") {
-        None => change,
-        Some(revision) => change.at(revision.as_u64().ok_or("has an \"if\" that is not a revision")?),
-    };
-
-    fields.keys().next().map_or(Ok(change), |unknown| Err(format!("has the unknown field {unknown:?}")))
-}
-
 /// The JSON form of a lock's holder, or of an election's leader.
 #[derive(Serialize)]
 pub struct JsonLock<'a> {
@@ -497,18 +476,21 @@ mod tests {
         );
     }
 
-    /// serde_json parses the string under this key as JSON again.
+    /// serde_json's `Value` parses the string under this key as JSON again. One layer would delete
+    /// the key, and a hundred could overflow the stack.
     #[test]
-    fn changes_that_nest_json_within_strings_are_refused_without_a_stack_overflow() {
+    fn changes_that_nest_json_within_strings_are_refused() {
+        let change = |value: &str| parse_changes(format!(r#"{{"key":"k","value":{value}}}"#).as_bytes());
+        assert_eq!(change("null"), Ok(vec![Change::delete("k".to_owned())]));
+        change(r#"{"$serde_json::private::RawValue":"null"}"#).expect_err("an object is no value");
+
         let mut value = "1".to_owned();
         for _ in 0..100 {
             let arrays = format!("{}{value}{}", "[".repeat(120), "]".repeat(120));
             let escaped = arrays.replace('\\', "\\u005c").replace('"', "\\u0022");
             value = format!(r#"{{"$serde_json::private::RawValue":"{escaped}"}}"#);
         }
-
-        let error = parse_changes(format!(r#"{{"key":"k","value":{value}}}"#).as_bytes()).expect_err("no change");
-        assert!(error.starts_with("line 1 "), "{error}");
+        change(&value).expect_err("an object is no value");
     }
 
     #[test]

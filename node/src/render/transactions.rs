@@ -52,10 +52,7 @@ pub fn json_committed(Committed { streams, revision, repeated, .. }: &Committed)
 }
 
 fn parse_line(number: u32, json: &[u8]) -> Result<InputLine, String> {
-    let mut fields: Fields<'_> = serde_json::from_slice(json).map_err(|cause| {
-        let cause = text_file::encoding_problem(json).unwrap_or_else(|| without_position(&cause));
-        format!("is not a JSON object ({cause})")
-    })?;
+    let mut fields = Fields::parse(json)?;
 
     let mut placement = Placement::Stream;
     let line = if let Some(name) = fields.take("cursor")? {
@@ -72,15 +69,38 @@ fn parse_line(number: u32, json: &[u8]) -> Result<InputLine, String> {
         Line::Lock(fields.take("lock")?.ok_or("names no \"stream\", \"topic\", \"key\", \"cursor\" or \"lock\"")?)
     };
 
-    let line = InputLine { number, line, placement };
-    fields.0.first().map_or(Ok(line), |(name, _)| Err(format!("has the unknown or repeated field {name:?}")))
+    fields.finish()?;
+    Ok(InputLine { number, line, placement })
+}
+
+/// Parses a line of a batch of key changes, which is also a valid line of a transaction.
+pub(super) fn parse_change(json: &[u8]) -> Result<Change, String> {
+    let mut fields = Fields::parse(json)?;
+    let key: String = fields.take("key")?.ok_or("has no \"key\"")?;
+    let expected = fields.take("if")?;
+    let change = fields.change(&key, expected)?;
+    let change = change.ok_or("needs either \"value\", a string or null to delete the key, or \"base64\"")?;
+
+    fields.finish()?;
+    Ok(change)
 }
 
 /// The fields of a JSON line that are not consumed yet. They are stored in a list instead of a map,
 /// so that duplicate field names are kept.
 struct Fields<'a>(Vec<(String, &'a RawValue)>);
 
-impl Fields<'_> {
+impl<'a> Fields<'a> {
+    fn parse(json: &'a [u8]) -> Result<Fields<'a>, String> {
+        serde_json::from_slice(json).map_err(|cause| {
+            let cause = text_file::encoding_problem(json).unwrap_or_else(|| without_position(&cause));
+            format!("is not a JSON object ({cause})")
+        })
+    }
+
+    fn finish(self) -> Result<(), String> {
+        self.0.first().map_or(Ok(()), |(name, _)| Err(format!("has the unknown or repeated field {name:?}")))
+    }
+
     fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, String> {
         let Some(at) = self.0.iter().position(|(found, _)| found == name) else { return Ok(None) };
         let invalid = |cause| format!("has an invalid {name:?} ({})", without_position(&cause));
@@ -130,16 +150,23 @@ impl Fields<'_> {
 
     fn key(&mut self, key: String) -> Result<Line, String> {
         let expected = self.take("if")?;
-        let mut change = match (self.take::<Option<String>>("value")?, self.base64()?, expected) {
-            (Some(Some(text)), None, _) => Change::put(key, text),
-            (Some(None), None, _) => Change::delete(key),
-            (None, Some(bytes), _) => Change::put(key, bytes),
-            (None, None, Some(revision)) => return Ok(Line::Revision { key, revision }),
-            (None, None, None) => return Err("has a \"key\" without \"value\", \"base64\" or \"if\"".to_owned()),
-            (Some(_), Some(_), _) => return Err("has both \"value\" and \"base64\"".to_owned()),
+        match (self.change(&key, expected)?, expected) {
+            (Some(change), _) => Ok(Line::Key(change)),
+            (None, Some(revision)) => Ok(Line::Revision { key, revision }),
+            (None, None) => Err("has a \"key\" without \"value\", \"base64\" or \"if\"".to_owned()),
+        }
+    }
+
+    fn change(&mut self, key: &str, expected: Option<u64>) -> Result<Option<Change>, String> {
+        let mut change = match (self.take::<Option<String>>("value")?, self.base64()?) {
+            (Some(Some(text)), None) => Change::put(key, text),
+            (Some(None), None) => Change::delete(key),
+            (None, Some(bytes)) => Change::put(key, bytes),
+            (None, None) => return Ok(None),
+            (Some(_), Some(_)) => return Err("has both \"value\" and \"base64\"".to_owned()),
         };
         change.expected = expected;
-        Ok(Line::Key(change))
+        Ok(Some(change))
     }
 
     fn cursor(&mut self, cursor: CursorName) -> Result<Line, String> {

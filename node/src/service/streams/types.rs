@@ -12,7 +12,7 @@ use graven_net::text_file;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::streams::StreamHead;
 use graven_replica::features::streams::table::{STREAMS_MAX, stream_of};
-use serde_json::value::RawValue;
+use serde::de::IgnoredAny;
 
 use crate::context::NodeContext;
 use crate::requests::ask::{inspect, read_index};
@@ -114,8 +114,10 @@ pub(crate) fn fits_json_stream(meta: &[u8], payload: &[u8]) -> bool {
     fields.is_null && fields.key.is_some()
 }
 
+/// `IgnoredAny` does not check the UTF-8 of strings. `RawValue` does, but refuses objects with
+/// serde_json's private key.
 fn is_json(payload: &[u8]) -> bool {
-    serde_json::from_slice::<&RawValue>(payload).is_ok()
+    str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
 }
 
 /// Formats a record of a JSON stream as an array element. A record that is not valid JSON, which
@@ -136,7 +138,8 @@ mod tests {
 
     #[test]
     fn every_record_becomes_an_element_that_parsers_take() {
-        for json in ["{\"a\":1}", " [1, 2]\r", "null", "\"text\"", "1.50"] {
+        let private = r#"{"$serde_json::private::RawValue":"1"}"#;
+        for json in ["{\"a\":1}", " [1, 2]\r", "null", "\"text\"", "1.50", private] {
             assert_eq!(json_element(json.as_bytes()), json.as_bytes(), "as it was stored");
         }
         let texts: [&[u8]; 8] = [b"", b"not json", b"{}{}", b"1,2", b"{\"a\":", b"\"\xff\"", b"\x1b[31m", b"] [\n"];
