@@ -476,8 +476,8 @@ mod tests {
         );
     }
 
-    /// serde_json's `Value` parses the string under this key as JSON again. One layer would delete
-    /// the key, and a hundred could overflow the stack.
+    /// `serde_json::Value` parses the string in a `$serde_json::private::RawValue` field as JSON.
+    /// A nested `null` would delete `k`, and deep nesting overflowed the stack (RUSTSEC-2026-0650).
     #[test]
     fn changes_that_nest_json_within_strings_are_refused() {
         let change = |value: &str| parse_changes(format!(r#"{{"key":"k","value":{value}}}"#).as_bytes());

@@ -73,7 +73,7 @@ fn parse_line(number: u32, json: &[u8]) -> Result<InputLine, String> {
     Ok(InputLine { number, line, placement })
 }
 
-/// Parses a line of a batch of key changes, which is also a valid line of a transaction.
+/// Parses one JSON line of `key apply` or `POST /v1/keys` into a put or a delete.
 pub(super) fn parse_change(json: &[u8]) -> Result<Change, String> {
     let mut fields = Fields::parse(json)?;
     let key: String = fields.take("key")?.ok_or("has no \"key\"")?;

@@ -114,8 +114,8 @@ pub(crate) fn fits_json_stream(meta: &[u8], payload: &[u8]) -> bool {
     fields.is_null && fields.key.is_some()
 }
 
-/// `IgnoredAny` does not check the UTF-8 of strings. `RawValue` does, but refuses objects with
-/// serde_json's private key.
+/// Whether the payload is one valid JSON value in UTF-8. Parsing it as a `RawValue` would reject
+/// objects whose first key is `$serde_json::private::RawValue`.
 fn is_json(payload: &[u8]) -> bool {
     str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
 }
