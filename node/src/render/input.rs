@@ -1,7 +1,6 @@
 //! Turns the input of `graven append` and of `POST /v1/log` into records with keys and headers.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,7 +10,8 @@ use graven_protocol::record_fields::{Headers, JsonBytes, RecordFields};
 use graven_protocol::record_meta::RecordMeta;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
+
+use super::json_text::JsonText;
 
 /// How a piece of input, usually a line, becomes a record.
 #[derive(Debug, Clone)]
@@ -191,23 +191,20 @@ impl JsonPointer {
         let not_json = |cause: serde_json::Error| {
             format!("is not JSON ({})", text_file::encoding_problem(json).unwrap_or_else(|| without_position(&cause)))
         };
-        let mut value: &RawValue = serde_json::from_slice(json).map_err(not_json)?;
+        let mut value = JsonText::parse(json).map_err(not_json)?;
         for step in self.0.split('/').skip(1) {
-            let inner = if value.get().starts_with('[') {
-                let items: Vec<&RawValue> = serde_json::from_str(value.get()).unwrap_or_default();
-                step.parse().ok().and_then(|at: usize| items.get(at).copied())
-            } else {
-                let fields: HashMap<String, &RawValue> = serde_json::from_str(value.get()).unwrap_or_default();
-                fields.get(&step.replace("~1", "/").replace("~0", "~")).copied()
+            let inner = match value.elements() {
+                Some(mut elements) => step.parse().ok().and_then(|at| elements.nth(at)),
+                None => value.field(&step.replace("~1", "/").replace("~0", "~")),
             };
             value = inner.ok_or_else(|| format!("has no key at {}", self.0))?;
         }
 
-        match value.get().as_bytes() {
+        match value.as_str().as_bytes() {
             b"null" => Ok(None),
-            [b'"', ..] => serde_json::from_str(value.get()).map_err(not_json),
+            [b'"', ..] => serde_json::from_str(value.as_str()).map_err(not_json),
             [b'{' | b'[', ..] => Err(format!("has an object or an array at {}, which cannot be a key", self.0)),
-            _ => Ok(Some(value.get().to_owned())),
+            _ => Ok(Some(value.as_str().to_owned())),
         }
     }
 }
@@ -285,6 +282,8 @@ mod tests {
             assert_eq!(key(pointer), Ok(Some(found.to_owned())));
         }
         assert_eq!(key("/none"), Ok(None));
+        let private = br#"{"$serde_json::private::RawValue": "1", "id": 2}"#;
+        assert_eq!(JsonPointer("/id".to_owned()).key_in(private), Ok(Some("2".to_owned())));
         for wrong in ["long", "/a~", "/missing", "/long/0", "/a~1~0", "/a~1~0/2"] {
             assert!(key(wrong).is_err(), "{wrong}");
         }

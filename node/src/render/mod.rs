@@ -22,6 +22,8 @@ use crate::config::{parse_duration, parse_size};
 
 pub mod input;
 #[doc(hidden)]
+pub mod json_text;
+#[doc(hidden)]
 pub mod range;
 pub mod sets;
 pub mod topic_work;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use graven_frame::GroupBuilder;
 use graven_net::text_file;
 use graven_node::handle::{Admitted, is_json_type};
-use serde_json::value::RawValue;
+use graven_node::render::json_text::JsonText;
 
 use crate::append::push;
 use crate::errors::HttpError;
@@ -38,14 +38,11 @@ fn split(body: &[u8], is_json: bool) -> Result<Vec<&[u8]>, HttpError> {
         let why = text_file::encoding_problem(body).unwrap_or_else(|| why.to_string());
         HttpError::usage(format!("the body is not JSON: {why}"))
     };
-    let json = text_file::without_mark(body);
-    let is_array = json.trim_ascii_start().starts_with(b"[");
-    let values: Vec<&RawValue> = if is_array {
-        serde_json::from_slice(json).map_err(wrong)?
-    } else {
-        vec![serde_json::from_slice(json).map_err(wrong)?]
-    };
-    Ok(values.into_iter().map(|value| value.get().as_bytes()).collect())
+    let json = JsonText::parse(text_file::without_mark(body)).map_err(wrong)?;
+    Ok(match json.elements() {
+        Some(elements) => elements.map(|element| element.as_str().as_bytes()).collect(),
+        None => vec![json.as_str().as_bytes()],
+    })
 }
 
 #[cfg(test)]
@@ -58,6 +55,8 @@ mod tests {
         let texts = |body| Vec::from_iter(of(body).expect("good").into_iter().map(String::from_utf8_lossy));
         assert_eq!(texts(" [1.50, [2], {\"b\":1,\"a\":2}] "), ["1.50", "[2]", "{\"b\":1,\"a\":2}"]);
         assert_eq!(texts("{\"a\":1}"), ["{\"a\":1}"]);
+        let private = r#"{"$serde_json::private::RawValue":"1"}"#;
+        assert_eq!(texts(private), [private]);
         assert!(texts("[]").is_empty() && texts("").is_empty());
         assert_eq!(texts("\u{feff}[1, 2]\r\n"), ["1", "2"], "as an editor saves it");
         assert!(of("[1").is_err() && of("x").is_err());

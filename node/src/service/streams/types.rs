@@ -12,9 +12,9 @@ use graven_net::text_file;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::streams::StreamHead;
 use graven_replica::features::streams::table::{STREAMS_MAX, stream_of};
-use serde::de::IgnoredAny;
 
 use crate::context::NodeContext;
+use crate::render::json_text::JsonText;
 use crate::requests::ask::{inspect, read_index};
 use crate::service::large_work::compute;
 
@@ -114,10 +114,8 @@ pub(crate) fn fits_json_stream(meta: &[u8], payload: &[u8]) -> bool {
     fields.is_null && fields.key.is_some()
 }
 
-/// Whether the payload is one valid JSON value in UTF-8. Parsing it as a `RawValue` would reject
-/// objects whose first key is `$serde_json::private::RawValue`.
 fn is_json(payload: &[u8]) -> bool {
-    str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
+    JsonText::parse(payload).is_ok()
 }
 
 /// Formats a record of a JSON stream as an array element. A record that is not valid JSON, which

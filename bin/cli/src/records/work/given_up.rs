@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use graven_net::client::{Client, Item, NamedStream, Start, SubscribeOptions};
 use graven_net::wall_clock::now_ms;
 use graven_protocol::positions::RecordId;
+use graven_protocol::record_fields::JsonBytes;
 use graven_protocol::work::dead_letter_stream;
 use graven_replica::features::work::queue::{LEASE_ENDED, TOO_LARGE, TRIMMED};
 use serde::Deserialize;
@@ -115,7 +116,7 @@ pub(super) async fn check_none_too_large(client: &Client, letters: &NamedStream,
     let visit = |_, outer: Letter| {
         // `--failed` also comes across the dead letters of other queues. The inner letter names its
         // queue, unless its metadata was too long to be copied.
-        let inner = outer.meta.as_str().and_then(|meta| serde_json::from_str::<Letter>(meta).ok());
+        let inner = outer.meta.and_then(|JsonBytes(meta)| serde_json::from_slice::<Letter>(&meta).ok());
         let is_own = outer.cursor == cursor && inner.is_none_or(|inner| inner.cursor == cursor);
         count += u64::from(is_own && outer.error == TOO_LARGE);
     };
@@ -186,8 +187,7 @@ struct Letter {
     error: String,
     trimmed: Option<Trimmed>,
     /// The metadata of the original record.
-    #[serde(default)]
-    meta: serde_json::Value,
+    meta: Option<JsonBytes>,
 }
 
 #[derive(Deserialize)]

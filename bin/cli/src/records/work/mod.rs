@@ -23,7 +23,7 @@ use graven_net::wall_clock::now_ms;
 use graven_node::config::parse_duration;
 use graven_node::render;
 use graven_node::render::range::{From, parse_from};
-use graven_protocol::record_fields::RecordFields;
+use graven_protocol::record_fields::{JsonBytes, RecordFields};
 use graven_protocol::topics::partition_name;
 use graven_protocol::work::dead_letter_stream;
 use rustix::process::Pid;
@@ -727,17 +727,17 @@ fn original(letter: &WorkRecord, own_cursor: &str) -> Option<WorkRecord> {
         timestamp: u64,
         cursor: String,
         attempts: u32,
-        meta: serde_json::Value,
+        meta: Option<JsonBytes>,
     }
 
     let Letter { offset, timestamp, cursor, attempts, meta } = serde_json::from_slice(&letter.meta).ok()?;
     let fields = RecordFields::of(&letter.meta);
-    let meta = match meta["base64"].as_str() {
-        Some(encoded) => base64::Engine::decode(&base64::engine::general_purpose::STANDARD, encoded).ok()?,
+    let meta = match meta {
+        Some(JsonBytes(meta)) => meta,
         // A dead letter (the copy in `STREAM/failed`) omits oversized metadata but keeps the key
         // and headers, so rebuild the metadata from the key and headers.
-        None if meta.is_null() && !fields.is_empty() => fields.encode(timestamp.cast_signed()),
-        None => meta.as_str().unwrap_or_default().into(),
+        None if !fields.is_empty() => fields.encode(timestamp.cast_signed()),
+        None => Vec::new(),
     };
 
     let attempt = attempts.saturating_add(letter.attempt);
