@@ -226,6 +226,29 @@ fn an_oversized_record_is_named_by_its_worker_and_fails_every_run_of_its_dead_le
 }
 
 #[test]
+fn metadata_that_a_dead_letter_lacks_comes_from_the_source_or_the_record_stays() {
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "jobs", "--partitions", "2"]).expect(0);
+    // In the dead letter's JSON, each of these bytes would take six.
+    let line = json!({"text": "x", "meta": "\u{1}".repeat(400_000)});
+
+    for (source, stream) in [(&["orders"][..], "orders"), (&["--topic", "jobs", "--partition", "1"], "jobs/1")] {
+        let work = |rest: &[&str]| dev.run(&[&["work", "--cursor", "billing"], source, rest].concat());
+        let lines = format!("{line}\n{line}\n");
+        dev.run_with(&["append", "--format", "json", "--stream", stream], lines.as_bytes()).expect(0);
+        dev.run(&["stream", "close", stream]).expect(0);
+        work(&["--attempts", "1", "--", "false"]).expect(0);
+        dev.run(&["stream", "trim", stream, "--before", "1"]).expect(0);
+
+        let as_json = work(&["--failed", "--format", "json", "--", "cat"]).expect(4);
+        let record: Value = serde_json::from_slice(&as_json.stdout).expect("one record");
+        assert!(record["offset"] == 1 && record["meta"] == line["meta"], "{source:?}: the record differs");
+        assert!(as_json.stderr.contains("lacks its metadata"), "{}", as_json.stderr);
+        assert_eq!(work(&["--failed", "--", "cat"]).expect(0).stdout, b"x\n");
+    }
+}
+
+#[test]
 fn a_worker_of_a_topic_names_the_records_that_were_trimmed_before_it_got_them() {
     let dev = Dev::start(1, &[]);
     dev.run(&["stream", "create", "orders", "--partitions", "2"]).expect(0);

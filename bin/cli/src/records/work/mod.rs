@@ -1,6 +1,7 @@
 //! `graven work`: runs a command for each record of a work queue.
 
 mod given_up;
+mod original;
 mod output;
 mod shared_stdout;
 
@@ -23,16 +24,15 @@ use graven_net::wall_clock::now_ms;
 use graven_node::config::parse_duration;
 use graven_node::render;
 use graven_node::render::range::{From, parse_from};
-use graven_protocol::record_fields::{JsonBytes, RecordFields};
 use graven_protocol::topics::partition_name;
 use graven_protocol::work::dead_letter_stream;
 use rustix::process::Pid;
-use serde::Deserialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::watch;
 
 use self::given_up::{GivenUp, await_moves, check_none_too_large};
+use self::original::Original;
 use self::output::{NotStored, Output};
 use self::shared_stdout::SharedStdout;
 use crate::context::{self, Signals};
@@ -425,7 +425,7 @@ impl Work {
             if *shared.stop.borrow() || letters.info().await?.is_none() {
                 continue;
             }
-            let failed = self.redrive_partition(partition, &letters, shared).await?;
+            let failed = self.redrive_partition(client, partition, &letters, shared).await?;
             if failed == 0 {
                 held = held.and(self.check_none_left(client, &letters, shared.global).await);
             } else {
@@ -443,22 +443,43 @@ impl Work {
 
     /// Runs the command again on one partition's dead letters (the records in `STREAM/failed`).
     /// Returns the number of records that failed again.
-    async fn redrive_partition(&self, partition: u32, letters: &NamedStream, shared: &Shared<'_>) -> CliResult<usize> {
+    async fn redrive_partition(
+        &self,
+        client: &Client,
+        partition: u32,
+        letters: &NamedStream,
+        shared: &Shared<'_>,
+    ) -> CliResult<usize> {
         let Shared { global, stop, .. } = shared;
         let mut options = self.options();
         options.attempts = u32::MAX;
         options.retry = Duration::ZERO;
         let mut worker = letters.work_with(&self.cursor, &options).await?;
+        let source = match &self.topic {
+            Some(topic) => client.partition(topic, partition),
+            None => self.source(client),
+        };
 
         // Keep the lease on records that fail again, so that this run does not receive them twice.
         let mut failed = Vec::new();
         while !*stop.borrow()
             && let (Some(task), _) = worker.take(false).await?
         {
-            let Some(record) = original(&task, &self.cursor) else {
+            let Some(mut original) = Original::of(&task, &self.cursor) else {
                 task.ack().await?;
                 continue;
             };
+            // The other formats give the command no metadata, except for the key.
+            if self.format == Format::Json && !original.complete(&source).await? {
+                warn(format_args!(
+                    "record {} is deleted, and its dead letter lacks its metadata; handle it without --format json",
+                    self.label(partition, original.record.offset)
+                ));
+                failed.push(task);
+                continue;
+            }
+
+            let record = original.record;
             match self.execute(partition, std::slice::from_ref(&record), &task, shared).await? {
                 Outcome::Done | Outcome::Stored => task.ack().await?,
                 Outcome::NotStored(error) => {
@@ -716,31 +737,4 @@ fn tolerate_transient(error: RequestError, global: &Global) -> CliResult {
 
 async fn sleep(time: Duration, stop: &watch::Sender<bool>) {
     let _ = tokio::time::timeout(time, stop.subscribe().wait_for(|stop| *stop)).await;
-}
-
-/// Rebuilds the original record from its copy in `STREAM/failed`. Returns `None` if `letter` is
-/// from another cursor, or is only a notice that records were trimmed.
-fn original(letter: &WorkRecord, own_cursor: &str) -> Option<WorkRecord> {
-    #[derive(Deserialize)]
-    struct Letter {
-        offset: u64,
-        timestamp: u64,
-        cursor: String,
-        attempts: u32,
-        meta: Option<JsonBytes>,
-    }
-
-    let Letter { offset, timestamp, cursor, attempts, meta } = serde_json::from_slice(&letter.meta).ok()?;
-    let fields = RecordFields::of(&letter.meta);
-    let meta = match meta {
-        Some(JsonBytes(meta)) => meta,
-        // A dead letter (the copy in `STREAM/failed`) omits oversized metadata but keeps the key
-        // and headers, so rebuild the metadata from the key and headers.
-        None if !fields.is_empty() => fields.encode(timestamp.cast_signed()),
-        None => Vec::new(),
-    };
-
-    let attempt = attempts.saturating_add(letter.attempt);
-    let payload = letter.payload.clone();
-    (cursor == own_cursor).then_some(WorkRecord { offset, timestamp, attempt, meta, payload })
 }
