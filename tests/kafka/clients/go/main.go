@@ -10,6 +10,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync"
 
 	"github.com/IBM/sarama"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -84,12 +85,22 @@ func runSarama() {
 		// The default of 3 retries in 300 ms outlasts no election, in Kafka either.
 		config.Producer.Retry.Max = 300
 		check(config.Producer.Compression.UnmarshalText([]byte(argument)))
+		config.Producer.Return.Successes = true
 		producer := must(sarama.NewAsyncProducer(seeds, config))
+		var unanswered sync.WaitGroup
+		go func() {
+			for range producer.Successes() {
+				unanswered.Done()
+			}
+		}()
 		go func() {
 			eachRecord(func(key, value string) {
+				unanswered.Add(1)
 				producer.Input() <- &sarama.ProducerMessage{Topic: topic,
 					Key: sarama.StringEncoder(key), Value: sarama.StringEncoder(value)}
 			})
+			// A producer that is closing gives up a batch instead of retrying it at the next leader.
+			unanswered.Wait()
 			producer.AsyncClose()
 		}()
 		for err := range producer.Errors() {
