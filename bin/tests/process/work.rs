@@ -236,7 +236,7 @@ fn metadata_that_a_dead_letter_lacks_comes_from_the_source_or_the_record_stays()
         let work = |rest: &[&str]| dev.run(&[&["work", "--cursor", "billing"], source, rest].concat());
         let lines = format!("{line}\n{line}\n");
         dev.run_with(&["append", "--format", "json", "--stream", stream], lines.as_bytes()).expect(0);
-        dev.run(&["stream", "close", stream]).expect(0);
+        dev.run(&["stream", "close", stream.trim_end_matches("/1")]).expect(0);
         work(&["--attempts", "1", "--", "false"]).expect(0);
         dev.run(&["stream", "trim", stream, "--before", "1"]).expect(0);
 
