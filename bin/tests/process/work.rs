@@ -229,7 +229,7 @@ fn an_oversized_record_is_named_by_its_worker_and_fails_every_run_of_its_dead_le
 fn metadata_that_a_dead_letter_lacks_comes_from_the_source_or_the_record_stays() {
     let dev = Dev::start(1, &[]);
     dev.run(&["stream", "create", "jobs", "--partitions", "2"]).expect(0);
-    // In the dead letter's JSON, each of these bytes would take six.
+    // JSON escapes each control byte as six bytes, so this metadata is too large for a dead letter.
     let line = json!({"text": "x", "meta": "\u{1}".repeat(400_000)});
 
     for (source, stream) in [(&["orders"][..], "orders"), (&["--topic", "jobs", "--partition", "1"], "jobs/1")] {

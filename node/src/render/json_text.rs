@@ -1,7 +1,7 @@
-//! JSON values as they are written, and the values within them.
+//! Zero-copy access to the elements and fields of a JSON document, preserving their source text.
 //!
-//! `serde_json`'s `RawValue` does the same, but it refuses objects whose first name is
-//! `$serde_json::private::RawValue`, and a record may be any JSON.
+//! This replaces `serde_json`'s `RawValue`, which rejects valid objects whose first key is
+//! `$serde_json::private::RawValue`.
 
 use serde::de::{Error as _, IgnoredAny};
 
@@ -27,7 +27,7 @@ impl<'a> JsonText<'a> {
         self.0.strip_prefix('[').map(values)
     }
 
-    /// The value of an object's last field with this name.
+    /// Looks up a field of an object. If the name is repeated, the last field wins.
     pub fn field(self, name: &str) -> Option<JsonText<'a>> {
         let mut parts = values(self.0.strip_prefix('{')?);
         let fields = std::iter::from_fn(|| parts.next().zip(parts.next()));
@@ -36,8 +36,8 @@ impl<'a> JsonText<'a> {
     }
 }
 
-/// The values in `rest`, which is what follows the opening bracket of a valid array or object. An
-/// object yields each name before its value.
+/// Iterates over the children of a validated array or object. `rest` is its text after the opening
+/// bracket. For an object, keys and values alternate.
 fn values(mut rest: &str) -> impl Iterator<Item = JsonText<'_>> {
     std::iter::from_fn(move || {
         let text = rest.trim_start_matches([' ', '\t', '\r', '\n', ',', ':']);
@@ -61,7 +61,7 @@ mod tests {
 
     use super::*;
 
-    /// Names as they are written, and what they stand for.
+    /// Object keys: the JSON literal, and its decoded text.
     const NAMES: [(&str, &str); 5] = [
         (r#""$serde_json::private::RawValue""#, "$serde_json::private::RawValue"),
         (r#""""#, ""),

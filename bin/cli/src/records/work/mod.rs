@@ -469,7 +469,7 @@ impl Work {
                 task.ack().await?;
                 continue;
             };
-            // The other formats give the command no metadata, except for the key.
+            // Raw input needs only the payload and the key, and the dead letter has both.
             if self.format == Format::Json && !original.complete(&source).await? {
                 warn(format_args!(
                     "record {} is deleted, and its dead letter lacks its metadata; handle it without --format json",

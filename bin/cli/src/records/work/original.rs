@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use crate::error::CliResult;
 
-/// A record that a queue has given up on.
+/// The original record of a dead letter.
 pub(super) struct Original {
     pub(super) record: WorkRecord,
     /// The metadata was too large for the dead letter. `record` has only its key and headers.
@@ -14,8 +14,8 @@ pub(super) struct Original {
 }
 
 impl Original {
-    /// Returns `None` if `letter` is from another cursor, or is only a notice that records were
-    /// trimmed.
+    /// Decodes the original record from a dead letter. Returns `None` if the letter belongs to
+    /// another cursor, or only reports trimmed records.
     pub(super) fn of(letter: &WorkRecord, own_cursor: &str) -> Option<Original> {
         #[derive(Deserialize)]
         struct Letter {
@@ -41,13 +41,14 @@ impl Original {
         (cursor == own_cursor).then_some(Original { record, is_cut: cut })
     }
 
-    /// Reads cut metadata from the record's stream. Returns whether the record is now whole.
+    /// Fetches the metadata from `source` if the dead letter omitted it. Returns `false` if that is
+    /// impossible, because the record has been deleted from `source`.
     pub(super) async fn complete(&mut self, source: &NamedStream) -> CliResult<bool> {
         let WorkRecord { offset, timestamp, .. } = self.record;
         if !self.is_cut {
             return Ok(true);
         }
-        // The stream may be a shorter one of the same name.
+        // If the stream was dropped and recreated, `offset` may be beyond its end.
         if source.info().await?.is_none_or(|info| info.next_offset <= offset) {
             return Ok(false);
         }
