@@ -229,8 +229,8 @@ fn an_oversized_record_is_named_by_its_worker_and_fails_every_run_of_its_dead_le
 fn metadata_that_a_dead_letter_lacks_comes_from_the_source_or_the_record_stays() {
     let dev = Dev::start(1, &[]);
     dev.run(&["stream", "create", "jobs", "--partitions", "2"]).expect(0);
-    // JSON escapes each control byte as six bytes, so this metadata is too large for a dead letter.
-    let line = json!({"text": "x", "meta": "\u{1}".repeat(400_000)});
+    // A take has no room for this header both as a field of the dead letter and in its `meta`.
+    let line = json!({"text": "x", "headers": [["h", "a".repeat(1_000_000)]]});
 
     for (source, stream) in [(&["orders"][..], "orders"), (&["--topic", "jobs", "--partition", "1"], "jobs/1")] {
         let work = |rest: &[&str]| dev.run(&[&["work", "--cursor", "billing"], source, rest].concat());
@@ -242,7 +242,9 @@ fn metadata_that_a_dead_letter_lacks_comes_from_the_source_or_the_record_stays()
 
         let as_json = work(&["--failed", "--format", "json", "--", "cat"]).expect(4);
         let record: Value = serde_json::from_slice(&as_json.stdout).expect("one record");
-        assert!(record["offset"] == 1 && record["meta"] == line["meta"], "{source:?}: the record differs");
+        let stored = dev.run(&["read", "--stream", stream, "--from", "1", "--format", "json"]).expect(0);
+        let stored: Value = serde_json::from_slice(&stored.stdout).expect("one record");
+        assert!(record["offset"] == 1 && record["meta"] == stored["meta"], "{source:?}: the record differs");
         assert!(as_json.stderr.contains("lacks its metadata"), "{}", as_json.stderr);
         assert_eq!(work(&["--failed", "--", "cat"]).expect(0).stdout, b"x\n");
     }

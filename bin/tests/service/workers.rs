@@ -109,16 +109,16 @@ async fn concurrent_moves_store_each_dead_letter_once_beside_another_writer() {
 }
 
 #[tokio::test]
-async fn a_dead_letter_has_the_metadata_of_its_record_or_says_that_it_is_cut() {
+async fn a_dead_letter_has_the_metadata_of_its_record_as_text_or_in_base64() {
     let dev = Dev::start(1, &[]);
     let client = connect(&dev.client).await;
 
     let large = "m".repeat(60_000);
     // JSON needs two bytes for each quote.
-    let too_large = "\"".repeat(1_000_000);
+    let too_large_as_text = "\"".repeat(999_999);
     let mut batch = Batch::new();
-    batch.push_with_meta(&large, "kept").expect("within the limits");
-    batch.push_with_meta(&too_large, "cut").expect("within the limits");
+    batch.push_with_meta(&large, "text").expect("within the limits");
+    batch.push_with_meta(&too_large_as_text, "base64").expect("within the limits");
     client.stream("jobs").append(batch).await.expect("appended");
 
     let _work = client.stream("jobs").work("billing").await.expect("a cursor");
@@ -128,9 +128,9 @@ async fn a_dead_letter_has_the_metadata_of_its_record_or_says_that_it_is_cut() {
     let letters = Vec::from_iter(printed.lines().map(|line| {
         let record: Value = serde_json::from_str(line).expect("a record");
         let letter: Value = serde_json::from_str(record["meta"].as_str().expect("text")).expect("a letter");
-        (letter["meta"].as_str().map(str::len), letter["cut"].as_bool())
+        (letter["meta"].as_str().map(str::len), letter["meta"]["base64"].as_str().map(str::len))
     }));
-    assert_eq!(letters, [(Some(large.len()), None), (None, Some(true))]);
+    assert_eq!(letters, [(Some(large.len()), None), (None, Some(too_large_as_text.len() / 3 * 4))]);
 }
 
 const JOBS: u64 = 200;

@@ -104,7 +104,7 @@ pub(crate) enum Form {
 }
 
 impl Form {
-    fn encode(self, bytes: &[u8]) -> JsonMeta<'_> {
+    pub(crate) fn encode(self, bytes: &[u8]) -> JsonMeta<'_> {
         let escape_bytes = |byte: &u8| match byte {
             b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 1,
             ..b' ' => 5,

@@ -328,14 +328,32 @@ fn letter(cursor: &str, failed: &FailedRecords<'_>, record: Option<WorkRecord>) 
     let stored_room = (MAX_RECORD_BYTES - payload.len()).max(MAX_META_BYTES - HEAD_BYTES_MAX);
     // If a worker can take the payload, the copy of the metadata must not prevent that.
     let room = (TAKE_BYTES_MAX - HEAD_BYTES_MAX).checked_sub(payload.len()).unwrap_or(stored_room);
+    Letter { meta: fitted(meta, &own, room, stored_room), payload }
+}
 
-    let mut json = with_fields(&meta, &own, usize::MAX);
-    if json.len() > room && !own.is_empty() {
-        meta["meta"] = Value::Null;
-        meta["cut"] = true.into();
-        json = with_fields(&meta, &own, stored_room);
+/// Encodes a dead letter's JSON, if possible in `room` bytes, and otherwise in `stored_room`. `own`
+/// is the failed record's metadata.
+///
+/// A whole letter has the record's key and headers twice: in `meta`, and as fields. If that is too
+/// large, it keeps only the fields, from which all readers of the letter get its key and headers.
+/// If those are too large, or the record has none, it keeps `meta`.
+fn fitted(mut letter: Value, own: &[u8], room: usize, stored_room: usize) -> String {
+    let whole = with_fields(&letter, own, usize::MAX);
+    if whole.len() <= room || own.is_empty() {
+        return whole;
     }
-    Letter { meta: json, payload }
+
+    letter["meta"] = Value::Null;
+    let mut cut = letter.clone();
+    cut["cut"] = true.into();
+    let with_only_fields = with_fields(&cut, own, stored_room);
+    if with_only_fields.len() <= room && !RecordFields::of(own).is_empty() {
+        return with_only_fields;
+    }
+
+    letter["meta"] = json!(Form::Compact.encode(own));
+    let with_meta = with_fields(&letter, own, room);
+    if with_meta.len() <= room { with_meta } else { with_only_fields }
 }
 
 /// Adds the failed record's key and headers to a dead letter's JSON. `own` is the failed record's
@@ -383,7 +401,55 @@ async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<u64, Failur
 
 #[cfg(test)]
 mod tests {
+    use graven_protocol::record_fields::JsonBytes;
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
+
     use super::*;
+
+    /// Up to `most` copies of one byte: a letter, one that JSON escapes, or one that is no text.
+    fn random_bytes(rng: &mut StdRng, most: usize) -> Vec<u8> {
+        vec![b"a\"\x01\xff"[rng.random_range(0..4)]; rng.random_range(0..=most)]
+    }
+
+    /// Metadata of about `most` bytes at most: plain bytes, or a key with few or many headers.
+    fn random_meta(rng: &mut StdRng, most: usize) -> Vec<u8> {
+        let first = random_bytes(rng, most);
+        if rng.random_bool(0.25) {
+            return first;
+        }
+
+        let mut left = most - first.len();
+        let mut fields = RecordFields { key: Some(first.into()), ..RecordFields::default() };
+        let longest = [1, most][rng.random_range(0..2)];
+        while left > 4 {
+            let value = random_bytes(rng, longest.min(left - 4));
+            fields.headers.push(b"h", Some(&value));
+            left -= value.len() + 4;
+        }
+        fields.encode(0)
+    }
+
+    #[test]
+    fn a_letter_fits_into_a_take_and_has_the_metadata_or_all_of_its_fields() {
+        // The default limit of a record and the size of a take, in the same proportion.
+        let (record_bytes, room) = (1024, 1900);
+        for seed in 0..200 {
+            let own = random_meta(&mut StdRng::seed_from_u64(seed), record_bytes);
+            let whole = json!({"offset": 0, "cursor": "c", "attempts": 1, "meta": JsonMeta::of(&own)});
+            let json = fitted(whole, &own, room, usize::MAX);
+            assert!(json.len() <= room, "seed {seed}: {} bytes", json.len());
+
+            let mut letter: Value = serde_json::from_str(&json).expect("JSON");
+            let meta: Option<JsonBytes> = serde_json::from_value(letter["meta"].take()).expect("text or base64");
+            if letter["cut"] == true {
+                let fields = RecordFields::of(json.as_bytes());
+                assert!(!fields.is_empty() && fields == RecordFields::of(&own), "seed {seed}: {json}");
+            } else {
+                assert_eq!(meta.map(|meta| meta.0).unwrap_or_default(), own, "seed {seed}");
+            }
+        }
+    }
 
     #[test]
     fn a_letter_keeps_as_much_of_key_and_headers_as_fits() {

@@ -437,12 +437,12 @@ impl Work {
         if count == 0 {
             return held;
         }
-        let message = format!("the command failed again for {count} of the records, which stay in {}", kept.join(", "));
+        let message = format!("{count} of the records are still not handled, and stay in {}", kept.join(", "));
         Err(Failure::new(ErrorCode::Conflict, message).with("failed", count))
     }
 
     /// Runs the command again on one partition's dead letters (the records in `STREAM/failed`).
-    /// Returns the number of records that failed again.
+    /// Returns the number of records that stay there.
     async fn redrive_partition(
         &self,
         client: &Client,
