@@ -20,9 +20,6 @@ from run import ROOT, check_out, last_release
 # of a check in a script for JavaScript.
 LEFT_OUT = {
     "an_interrupt_within_the_parser_ends_the_call": "it patches the private module graven._responses",
-    "a_topic_that_is_named_as_a_stream_gives_a_warning": "a topic that is named as a stream is now refused",
-    "a_missed_tombstone_fails_a_running_read_and_a_strict_one": "a resumed read now fails without `strict` too",
-    "errorsAreThoseOfTheClient": "it expects an unknown outcome of an append that is not sent",
     "openapi": "it tests the node, and uses no client",
     "load": "it repeats for ten minutes the calls and faults of `pipelines`",
     "crowd": "it tests the node's table of sessions; `python-lifecycles` covers the forks",
@@ -54,15 +51,6 @@ def remove_calls(tests: Path) -> None:
     methods = re.compile(rf"(?ms)^  async ({names})\(.*?^  }},\n")
     for file, text in scripts.items():
         file.write_text((calls if file.suffix == ".py" else methods).sub("", text))
-
-
-def apply_upgrade_steps(tests: Path) -> None:
-    """Changes the tests as the changelog tells programs to: a read with a cursor says how it commits."""
-    for file in tests.glob("*.py"):
-        text = re.sub(r'cursor=("[\w-]+"|str\(cursor\))', r'\g<0>, commit="next"', file.read_text())
-        file.write_text(text.replace('{"cursor": "c"}', '{"cursor": "c", "commit": "next"}'))
-    for file in tests.glob("*.mjs"):
-        file.write_text(file.read_text().replace('cursor: "c"', 'cursor: "c", commit: "next"'))
 
 
 def load_runner(tests: Path) -> Any:
@@ -99,7 +87,6 @@ def main() -> int:
         tree = check_out(release, Path(home))
         use_todays_clients(tree)
         remove_calls(tree / "tests/clients")
-        apply_upgrade_steps(tree / "tests/clients")
 
         runner = load_runner(tree / "tests/clients")
         select_checks(runner)

@@ -20,7 +20,8 @@ for line in sys.stdin:
 PYTHON_READER = """
 import graven, json, sys
 partition, cursor = json.loads(sys.argv[1])
-for record in graven.Client(sys.argv[2:], timeout=60).topic("orders", partition).read(follow=True, cursor=cursor):
+topic = graven.Client(sys.argv[2:], timeout=60).topic("orders", partition)
+for record in topic.read(follow=True, cursor=cursor, commit="next" if cursor else None):
     print(record.text, flush=True)
 """
 PARTITIONS = 3
@@ -74,8 +75,7 @@ def poll(old: Cluster, source: str, cursor: str, is_over: threading.Event) -> by
     """Reads on at a cursor with a new command each time, so that reads also begin at every stage of the upgrade."""
     printed = b""
     while not is_over.wait(0.5):
-        # Without this option, the old command reads only one node's records during a long election.
-        printed += old.must(f"read {source} --cursor={cursor} --linearizable")
+        printed += old.must(f"read {source} --cursor={cursor}")
     return printed
 
 
