@@ -331,12 +331,13 @@ fn letter(cursor: &str, failed: &FailedRecords<'_>, record: Option<WorkRecord>) 
     Letter { meta: fitted(meta, &own, room, stored_room), payload }
 }
 
-/// Encodes a dead letter's JSON, if possible in `room` bytes, and otherwise in `stored_room`. `own`
-/// is the failed record's metadata.
+/// Serialises a dead letter's metadata as JSON of at most `room` bytes, so that a worker can take
+/// the letter. If that is impossible, the limit is `stored_room`, the most that the log accepts.
+/// `own` is the metadata of the failed record.
 ///
-/// A whole letter has the record's key and headers twice: in `meta`, and as fields. If that is too
-/// large, it keeps only the fields, from which all readers of the letter get its key and headers.
-/// If those are too large, or the record has none, it keeps `meta`.
+/// The JSON normally contains the record's key and headers twice: encoded in `meta`, and as the
+/// fields `key` and `headers`. To save space, `meta` is dropped first, because readers use the
+/// fields. If the fields alone are too large, or the record has none, `meta` is kept instead.
 fn fitted(mut letter: Value, own: &[u8], room: usize, stored_room: usize) -> String {
     let whole = with_fields(&letter, own, usize::MAX);
     if whole.len() <= room || own.is_empty() {
@@ -407,12 +408,12 @@ mod tests {
 
     use super::*;
 
-    /// Up to `most` copies of one byte: a letter, one that JSON escapes, or one that is no text.
+    /// Generates up to `most` equal bytes: plain ASCII, ASCII that JSON escapes, or invalid UTF-8.
     fn random_bytes(rng: &mut StdRng, most: usize) -> Vec<u8> {
         vec![b"a\"\x01\xff"[rng.random_range(0..4)]; rng.random_range(0..=most)]
     }
 
-    /// Metadata of about `most` bytes at most: plain bytes, or a key with few or many headers.
+    /// Generates record metadata of up to about `most` bytes: opaque, or a key with headers.
     fn random_meta(rng: &mut StdRng, most: usize) -> Vec<u8> {
         let first = random_bytes(rng, most);
         if rng.random_bool(0.25) {
@@ -432,8 +433,10 @@ mod tests {
 
     #[test]
     fn a_letter_fits_into_a_take_and_has_the_metadata_or_all_of_its_fields() {
-        // The default limit of a record and the size of a take, in the same proportion.
-        let (record_bytes, room) = (1024, 1900);
+        // The default record limit and the size of a take, scaled down from KiB to bytes.
+        let record_bytes = 1024;
+        let room = TAKE_BYTES_MAX >> 10;
+
         for seed in 0..200 {
             let own = random_meta(&mut StdRng::seed_from_u64(seed), record_bytes);
             let whole = json!({"offset": 0, "cursor": "c", "attempts": 1, "meta": JsonMeta::of(&own)});
